@@ -21,7 +21,7 @@ func TestCauseFallsBackOnTheReason(t *testing.T) {
 		"other":          {Kind: audit.KindOutcome, Status: 401, Reason: "unexpected EOF"},
 	} {
 		if got := r.Cause(); got != want {
-			t.Errorf("%s: got %q, want %q", r.Reason, got, want)
+			t.Errorf("Cause() for reason %q = %q, want %q", r.Reason, got, want)
 		}
 	}
 }

@@ -35,7 +35,7 @@ func TestACheckpointIsAStandardNote(t *testing.T) {
 	signed := checkpoint(t, c, 1)
 	got, err := audit.OpenCheckpoint(signed, "n1", public(1))
 	if err != nil || got != c {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("OpenCheckpoint = %+v, %v; want %+v and no error", got, err, c)
 	}
 
 	// Third-party tools can verify the checkpoint, because it uses the C2SP signed note format and verifier
@@ -49,7 +49,7 @@ func TestACheckpointIsAStandardNote(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := note.Open(signed, note.VerifierList(verifier)); err != nil {
-		t.Error(err)
+		t.Errorf("note.Open rejected the checkpoint: %v", err)
 	}
 }
 
@@ -77,7 +77,7 @@ func TestOpenCheckpointRefuses(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if _, err := audit.OpenCheckpoint([]byte(tc.note), tc.node, public(tc.key)); !fault.Is(err, tc.kind) {
-				t.Errorf("%v, want kind %v", err, tc.kind)
+				t.Errorf("OpenCheckpoint: got error %v, want kind %v", err, tc.kind)
 			}
 		})
 	}
@@ -86,7 +86,7 @@ func TestOpenCheckpointRefuses(t *testing.T) {
 		c := good
 		c.Node = name
 		if _, err := c.Sign(audit.SignWith(key(1))); !fault.Is(err, fault.Invalid) {
-			t.Errorf("signed for node %q: %v", name, err)
+			t.Errorf("Sign with the invalid node name %q: got error %v, want Invalid", name, err)
 		}
 	}
 }
@@ -100,18 +100,18 @@ func TestACountersignatureKeepsTheNodes(t *testing.T) {
 	}
 
 	if _, err := audit.OpenCheckpoint(signed, "n1", public(1)); err != nil {
-		t.Error(err)
+		t.Errorf("node signature does not verify after countersigning: %v", err)
 	}
 	when, err := audit.VerifyCountersignature(signed, "agg", public(3))
 	if err != nil || when.Unix() != 10 {
-		t.Errorf("%v, %v", when, err)
+		t.Errorf("VerifyCountersignature = %v, %v; want Unix time 10 and no error", when, err)
 	}
 
 	if _, err := audit.VerifyCountersignature(signed, "agg", public(1)); !fault.Is(err, fault.Denied) {
-		t.Errorf("another aggregator's key: %v", err)
+		t.Errorf("VerifyCountersignature with the wrong key: got error %v, want Denied", err)
 	}
 	if _, err := audit.VerifyCountersignature(signed, "agg2", public(3)); !fault.Is(err, fault.Denied) {
-		t.Errorf("another aggregator: %v", err)
+		t.Errorf("VerifyCountersignature with the wrong aggregator name: got error %v, want Denied", err)
 	}
 
 	later, err := audit.Countersign(signed, "agg", audit.SignWith(key(3)), at(11))
@@ -119,7 +119,7 @@ func TestACountersignatureKeepsTheNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	if n := bytes.Count(later, []byte("— ")); n != 2 {
-		t.Errorf("%d signatures after countersigning twice", n)
+		t.Errorf("signatures after countersigning twice = %d, want 2", n)
 	}
 }
 
@@ -147,11 +147,11 @@ func TestTheTreeIsThatOfRFC6962AndGoesOnFromItsEdge(t *testing.T) {
 
 	for i := range 70 {
 		if tree.Root() != naive(leaves) {
-			t.Fatalf("root at %d", i)
+			t.Fatalf("root of the tree with %d leaves differs from the RFC 6962 reference", i)
 		}
 		restored, err := audit.EdgeOf(7, tree).Tree()
 		if err != nil || restored.Root() != tree.Root() || restored.Size() != uint64(i) {
-			t.Fatalf("from the edge at %d: %v", i, err)
+			t.Fatalf("tree restored from its edge at %d leaves: error %v, want no error and the same root and size", i, err)
 		}
 
 		leaf := fmt.Append(nil, "leaf", i)
@@ -163,7 +163,7 @@ func TestTheTreeIsThatOfRFC6962AndGoesOnFromItsEdge(t *testing.T) {
 	}
 
 	if _, err := audit.RestoreTree(3, make([]audit.Hash, 1)); !fault.Is(err, fault.Invalid) {
-		t.Errorf("an edge of the wrong length: %v", err)
+		t.Errorf("RestoreTree with an edge of the wrong length: got error %v, want Invalid", err)
 	}
 }
 
@@ -179,7 +179,7 @@ func FuzzOpenCheckpoint(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		got, err := audit.OpenCheckpoint(b, "n1", public(1))
 		if err == nil && got != c {
-			t.Errorf("%q was taken for %+v", b, got)
+			t.Errorf("OpenCheckpoint accepted %q as %+v, a checkpoint that was never signed", b, got)
 		}
 		_, _ = audit.VerifyCountersignature(b, "agg", public(3))
 		_, _ = audit.Countersign(b, "agg", audit.SignWith(key(3)), at(1))

@@ -22,30 +22,31 @@ func TestContentIsBesideTheLeaf(t *testing.T) {
 	stored, public := r.AppendWithContent(nil), r.AppendJSON(nil)
 	if !json.Valid(stored) || !bytes.Equal(audit.WithoutContent(stored), public) ||
 		audit.LeafHash(stored) != audit.LeafHash(public) {
-		t.Errorf("%s is not %s with content", stored, public)
+		t.Errorf("stored record = %s, want valid JSON that equals %s without its content and has the same leaf hash",
+			stored, public)
 	}
 
 	marshaled, _ := json.Marshal(r)
 	for _, text := range [][]byte{public, marshaled} {
 		if bytes.Contains(text, []byte(r.Content.Salt)) || !bytes.Contains(text, []byte(r.ContentHash)) {
-			t.Errorf("%s must have the hash, and not the salt", text)
+			t.Errorf("public encoding = %s, want it to contain the content hash but not the salt", text)
 		}
 	}
 
 	got, err := audit.Decode(stored)
 	if err != nil || got.Content == nil || string(got.Content.Data) != data ||
 		!bytes.Equal(got.AppendWithContent(nil), stored) {
-		t.Errorf("decoded %+v, %v", got, err)
+		t.Errorf("Decode = %+v, %v; want the record with its original content", got, err)
 	}
 
 	if withContent(data).ContentHash == r.ContentHash {
-		t.Error("the same content has the same hash: a reader can test a guess")
+		t.Error("two records with the same content have the same hash, want salted hashes so that a reader cannot test a guess")
 	}
 
 	r.Content.Data = []byte("user")
 	changed := r.AppendWithContent(nil)
 	if got, _ := audit.Decode(changed); got.Content != nil || audit.LeafHash(changed) == audit.LeafHash(stored) {
-		t.Errorf("changed content is accepted: %s", changed)
+		t.Errorf("record with modified content %s decodes with content or keeps its leaf hash, want neither", changed)
 	}
 }
 
@@ -61,7 +62,8 @@ func FuzzWithoutContent(f *testing.F) {
 		sent := audit.WithoutContent(body)
 		want := sha256.Sum256(append([]byte{0}, sent...))
 		if audit.LeafHash(body) != want || audit.LeafHash(sent) != want || !bytes.Equal(body, before) {
-			t.Errorf("%q is sent as %q", before, sent)
+			t.Errorf("WithoutContent(%q) = %q, want both to have the RFC 6962 leaf hash of the result, and the input unmodified",
+				before, sent)
 		}
 	})
 }

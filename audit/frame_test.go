@@ -40,12 +40,12 @@ func TestFramesAreReadBack(t *testing.T) {
 		got, err := r.Next()
 		if err != nil || got.Kind != want.Kind || got.Run != want.Run || got.Seq != want.Seq ||
 			!bytes.Equal(got.Body, want.Body) {
-			t.Fatalf("frame %d: %v", i, err)
+			t.Fatalf("frame %d: error %v, want no error and the frame that was written", i, err)
 		}
 	}
 
 	if _, err := r.Next(); !errors.Is(err, io.EOF) {
-		t.Errorf("at the zeros: %v", err)
+		t.Errorf("Next at the zero padding: got error %v, want io.EOF", err)
 	}
 	if want := int64(len(data) - 100); r.Offset() != want {
 		t.Errorf("offset %d, want %d", r.Offset(), want)
@@ -60,13 +60,13 @@ func TestEachFlippedBitIsNoticed(t *testing.T) {
 		bad := bytes.Clone(data)
 		bad[bit/8] ^= 1 << (bit % 8)
 		if f, n, err := audit.DecodeFrame(bad); err == nil {
-			t.Errorf("bit %d: %+v, %d", bit, f, n)
+			t.Errorf("DecodeFrame with bit %d flipped = %+v (%d bytes), want an error", bit, f, n)
 		}
 	}
 
 	for cut := 1; cut < len(data); cut++ {
 		if _, _, err := audit.DecodeFrame(data[:cut]); cut > 3 && !fault.Is(err, fault.Invalid) {
-			t.Errorf("cut at %d: %v", cut, err)
+			t.Errorf("DecodeFrame of a frame truncated to %d bytes: got error %v, want Invalid", cut, err)
 		}
 	}
 }
@@ -85,18 +85,18 @@ func TestResyncFindsTheNextFrame(t *testing.T) {
 		}
 	}
 	if _, err := r.Next(); !fault.Is(err, fault.Invalid) {
-		t.Fatalf("damaged: %v", err)
+		t.Fatalf("Next at the corrupted frame: got error %v, want Invalid", err)
 	}
 
 	if skipped, err := r.Resync(5); err != nil || skipped != audit.FrameHeader+4 {
-		t.Fatalf("skipped %d, %v", skipped, err)
+		t.Fatalf("Resync = %d, %v; want it to skip exactly the corrupted frame (FrameHeader+4 bytes)", skipped, err)
 	}
 	if f, err := r.Next(); err != nil || f.Kind != audit.EdgeFrame {
-		t.Errorf("%+v, %v", f, err)
+		t.Errorf("Next after Resync = %+v, %v; want an edge frame", f, err)
 	}
 
 	if _, err := r.Resync(6); !errors.Is(err, io.EOF) {
-		t.Errorf("another run's: %v", err)
+		t.Errorf("Resync to a run that is not in the stream: got error %v, want io.EOF", err)
 	}
 }
 
@@ -120,7 +120,7 @@ func FuzzFrames(f *testing.F) {
 		}
 
 		if !bytes.HasPrefix(data, again) {
-			t.Error("frames are not what was read")
+			t.Error("re-encoded frames are not a prefix of the input")
 		}
 		_, _ = r.Resync(5)
 	})

@@ -52,15 +52,15 @@ func TestARecordIsReadBackAsItWas(t *testing.T) {
 			body := r.AppendJSON(nil)
 			got, err := audit.Decode(body)
 			if err != nil {
-				t.Fatalf("%v in %s", err, body)
+				t.Fatalf("Decode failed: %v; input: %s", err, body)
 			}
 			if diff := cmp.Diff(r, got); diff != "" {
-				t.Error(diff)
+				t.Errorf("decoded record differs (-want +got):\n%s", diff)
 			}
 
 			var theirs map[string]any
 			if err := json.Unmarshal(body, &theirs); err != nil {
-				t.Error(err)
+				t.Errorf("AppendJSON produced invalid JSON: %v", err)
 			}
 			standard, err := json.Marshal(r)
 			if err != nil {
@@ -72,7 +72,7 @@ func TestARecordIsReadBackAsItWas(t *testing.T) {
 			}
 
 			if diff := cmp.Diff(ours, theirs); diff != "" {
-				t.Errorf("encoding/json writes other fields: %s", diff)
+				t.Errorf("fields differ (-json.Marshal +AppendJSON):\n%s", diff)
 			}
 		})
 	}
@@ -83,7 +83,8 @@ func TestWhatJSONCannotSayBecomesZero(t *testing.T) {
 	r := audit.Record{Kind: "x\xff", DurationMS: math.NaN(), Time: time.Date(12000, 1, 1, 0, 0, 0, 0, time.UTC)}
 	got, err := audit.Decode(r.AppendJSON(nil))
 	if err != nil || got.DurationMS != 0 || !got.Time.IsZero() || got.Kind != "x\ufffd" {
-		t.Errorf("%+v, %v", got, err)
+		t.Errorf("Decode = %+v, %v; want a zero duration, a zero time and U+FFFD for the invalid byte in the kind",
+			got, err)
 	}
 }
 
@@ -108,7 +109,7 @@ func TestEachByteIsEscapedAtEachPosition(t *testing.T) {
 			for at := range length {
 				before, after := strings.Repeat("~", at), strings.Repeat(" ", length-at-1)
 				if got := string(audit.AppendString(nil, before+char+after)); got != `"`+before+want+after+`"` {
-					t.Fatalf("%q is encoded as %q", before+char+after, got)
+					t.Fatalf("AppendString(%q) = %q, want the byte encoded as %q", before+char+after, got, want)
 				}
 			}
 		}
@@ -144,23 +145,23 @@ func TestClipMakesTheWorstRecordFit(t *testing.T) {
 	clipped := r.Clip()
 
 	if body := clipped.AppendJSON(nil); len(body) > audit.MaxBody {
-		t.Errorf("%d bytes after clipping, at most %d", len(body), audit.MaxBody)
+		t.Errorf("clipped record has %d bytes, want at most %d", len(body), audit.MaxBody)
 	}
 	if !bytes.Equal(before, r.AppendJSON(nil)) {
 		t.Error("Clip changed the record that it was called on")
 	}
 	if !strings.HasSuffix(clipped.Path, "…+2952") {
-		t.Errorf("the path ends in %q", clipped.Path[len(clipped.Path)-20:])
+		t.Errorf("clipped path ends in %q, want the suffix …+2952", clipped.Path[len(clipped.Path)-20:])
 	}
 }
 
 func TestDecodeIsBounded(t *testing.T) {
 	t.Parallel()
 	if _, err := audit.Decode(make([]byte, audit.MaxBody+1)); !fault.Is(err, fault.Invalid) {
-		t.Error(err)
+		t.Errorf("Decode of an oversized record: got error %v, want Invalid", err)
 	}
 	if _, err := audit.Decode([]byte("{")); !fault.Is(err, fault.Invalid) {
-		t.Error(err)
+		t.Errorf("Decode of malformed JSON: got error %v, want Invalid", err)
 	}
 }
 
@@ -168,12 +169,12 @@ func TestIDsAreReadBack(t *testing.T) {
 	t.Parallel()
 	id := audit.ID{Node: "n1", Run: "r", Seq: 1 << 60}
 	if got, err := audit.ParseID(id.String()); got != id || err != nil {
-		t.Errorf("%v, %v", got, err)
+		t.Errorf("ParseID = %v, %v; want %v and no error", got, err, id)
 	}
 
 	for _, s := range []string{"", "n1", "n1/r", "n1/r/", "n1/r/-1", "/r/1", "n1//1", "n1/r/1/2"} {
 		if id, err := audit.ParseID(s); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%q: %v, %v", s, id, err)
+			t.Errorf("ParseID(%q) = %v, %v; want an Invalid error", s, id, err)
 		}
 	}
 }
@@ -189,12 +190,12 @@ func FuzzRecordEncoding(f *testing.F) {
 			Gap: &audit.Span{Count: count, Reason: detail}}
 		body := r.AppendJSON(nil)
 		if len(body) > audit.MaxBody {
-			t.Skip("longer than a record may be: Clip cuts it before, and has tests of its own")
+			t.Skip("the record exceeds MaxBody; Clip prevents that in production and is tested separately")
 		}
 
 		got, err := audit.Decode(body)
 		if err != nil {
-			t.Fatalf("%v in %q", err, body)
+			t.Fatalf("Decode failed: %v; input: %q", err, body)
 		}
 
 		if math.IsNaN(d) || math.IsInf(d, 0) {
@@ -206,7 +207,7 @@ func FuzzRecordEncoding(f *testing.F) {
 			}
 		}
 		if diff := cmp.Diff(r, got); diff != "" {
-			t.Error(diff)
+			t.Errorf("decoded record differs (-want +got):\n%s", diff)
 		}
 	})
 }
@@ -232,7 +233,8 @@ func FuzzDecodeRecord(f *testing.F) {
 		r, err := audit.Decode(body)
 		var want audit.Record
 		if wantErr := json.Unmarshal(body, &want); len(body) <= audit.MaxBody && (err == nil) != (wantErr == nil) {
-			t.Fatalf("%q: %v, but encoding/json says %v", body, err, wantErr)
+			t.Fatalf("Decode(%q): got error %v, but encoding/json returns %v; want both to accept or both to reject",
+				body, err, wantErr)
 		}
 		if err != nil {
 			return
@@ -240,7 +242,7 @@ func FuzzDecodeRecord(f *testing.F) {
 
 		want.Content = r.Content // encoding/json does not decode this field
 		if diff := cmp.Diff(want, r); diff != "" {
-			t.Fatalf("%q is read otherwise than by encoding/json: %s", body, diff)
+			t.Fatalf("decoding of %q differs (-encoding/json +Decode):\n%s", body, diff)
 		}
 
 		once := r.AppendJSON(nil)
@@ -249,10 +251,10 @@ func FuzzDecodeRecord(f *testing.F) {
 		}
 		again, err := audit.Decode(once)
 		if err != nil {
-			t.Fatalf("our own encoding %q: %v", once, err)
+			t.Fatalf("Decode rejected the output of AppendJSON %q: %v", once, err)
 		}
 		if twice := again.AppendJSON(nil); string(once) != string(twice) {
-			t.Errorf("not deterministic: %q, %q", once, twice)
+			t.Errorf("encoding is not deterministic: first %q, then %q", once, twice)
 		}
 	})
 }

@@ -58,13 +58,13 @@ func TestAWholeTrailIsProved(t *testing.T) {
 	got := r.Runs[0]
 	if !r.OK() || got.Records != 35 || got.Proved != 30 || got.Size != 30 || got.Checkpoints != 3 ||
 		got.Gaps != 4 {
-		t.Errorf("%+v", got)
+		t.Errorf("run report = %+v, want an OK run with 35 records, 30 proved, size 30, 3 checkpoints and 4 gaps", got)
 	}
 
 	want := audit.Finding{Node: "n1", Run: run.String(), Kind: audit.FindingUnproved, From: 30, To: 35,
 		Text: "no checkpoint covers them"}
 	if len(got.Findings) != 1 || got.Findings[0] != want {
-		t.Errorf("findings %v", got.Findings)
+		t.Errorf("findings = %v, want only %v", got.Findings, want)
 	}
 }
 
@@ -145,14 +145,14 @@ func TestWhatWasDoneToATrailIsFound(t *testing.T) {
 
 			r := verify(tc.change(t, auditLog(t, run, 30, nil)))
 			if r.OK() {
-				t.Errorf("nothing was found: %+v", r.Runs)
+				t.Errorf("the tampered log verifies as OK, want a failure: %+v", r.Runs)
 			}
 			if r.Runs[0].Proved != tc.proved {
-				t.Errorf("%d records proved, want %d; %v", r.Runs[0].Proved, tc.proved, r.Findings())
+				t.Errorf("proved records = %d, want %d; findings: %v", r.Runs[0].Proved, tc.proved, r.Findings())
 			}
 			if !slices.ContainsFunc(r.Findings(),
 				func(f audit.Finding) bool { return f.Kind == tc.kind && f.From == tc.from && f.To == tc.to }) {
-				t.Errorf("want %s %d-%d, found %v", tc.kind, tc.from, tc.to, r.Findings())
+				t.Errorf("want a %s finding for records %d-%d, got %v", tc.kind, tc.from, tc.to, r.Findings())
 			}
 		})
 	}
@@ -168,7 +168,7 @@ func TestARunThatIsGoneIsFound(t *testing.T) {
 	}
 
 	if r := verify(first, next("20")); !r.OK() {
-		t.Errorf("both runs: %v", r.Findings())
+		t.Errorf("verification of both intact runs failed: %v", r.Findings())
 	}
 
 	for name, r := range map[string]audit.Report{
@@ -180,7 +180,7 @@ func TestARunThatIsGoneIsFound(t *testing.T) {
 			return f.Kind == audit.FindingNoRun &&
 				f.Run == (run+1).String()
 		}) {
-			t.Errorf("%s: %v", name, r.Findings())
+			t.Errorf("%s: findings = %v, want a FindingNoRun for the second run", name, r.Findings())
 		}
 	}
 }
@@ -211,10 +211,11 @@ func TestARunThatIsRepeatedIsNotMissing(t *testing.T) {
 	}
 
 	if r := verify(first, next(17)); !r.OK() || r.Findings()[0].Kind != audit.FindingCopied {
-		t.Errorf("all that differs is repeated: %v", r.Findings())
+		t.Errorf("with all diverging records repeated: findings = %v, want an OK report that starts with FindingCopied",
+			r.Findings())
 	}
 	if r := verify(first, next(22)); r.OK() {
-		t.Errorf("records 20 and 21 are nowhere: %v", r.Findings())
+		t.Errorf("report is OK although records 20 and 21 are in neither run, want a failure; findings: %v", r.Findings())
 	}
 }
 
@@ -237,7 +238,7 @@ func FuzzVerifier(f *testing.F) {
 		r := verify(got)
 		for _, rr := range r.Runs {
 			if rr.Proved > rr.Records {
-				t.Errorf("%d records, %d proved", rr.Records, rr.Proved)
+				t.Errorf("run has %d records but %d proved, want no more proved than there are records", rr.Records, rr.Proved)
 			}
 		}
 	})
@@ -275,7 +276,7 @@ func TestDeletedRecordsAreNoAlarm(t *testing.T) {
 			t.Parallel()
 			r := verify(tc.frames)
 			if r.OK() != tc.ok {
-				t.Errorf("OK is %t: %v", r.OK(), r.Findings())
+				t.Errorf("OK() = %t, want %t; findings: %v", r.OK(), tc.ok, r.Findings())
 			}
 			for _, f := range r.Findings() {
 				if tc.ok && (f.Kind != audit.FindingDeleted || !strings.Contains(f.Text, " deleted after 100 days;")) {

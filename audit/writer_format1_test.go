@@ -13,14 +13,14 @@ func TestAProxyOf01MaySayOnlyThatItStopped(t *testing.T) {
 		Detail: map[string]string{"action": "node.stand-down", "state": "quarantined", "put_out": "2026-01-01T00:00:00Z"}}
 
 	if doubt := proxy.Implausible(&stopped); doubt != "" {
-		t.Errorf("the record is doubted: %s", doubt)
+		t.Errorf("the proxy's own stand-down record is rejected as implausible: %s", doubt)
 	}
 
 	byAdmin := stopped
 	byAdmin.Actor.Subject = "admin/ana"
 	for _, r := range []audit.Record{stopped.With("action", "revoke.node"), stopped.With("value", "n-2"), byAdmin} {
 		if proxy.Implausible(&r) == "" {
-			t.Errorf("%+v is believed", r)
+			t.Errorf("record %+v is accepted from a proxy, want it rejected as implausible", r)
 		}
 	}
 }

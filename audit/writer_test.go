@@ -40,17 +40,17 @@ func TestEveryKindHasItsRow(t *testing.T) {
 			}
 			kinds++
 			if _, known := audit.WhoWrites(audit.Kind(kind)); !known {
-				t.Errorf("%s: WhoWrites has no row for it", name.Name)
+				t.Errorf("WhoWrites has no entry for the record kind %s", name.Name)
 			}
 		}
 		return true
 	})
 
 	if kinds < 12 {
-		t.Errorf("only %d kinds found in record.go", kinds)
+		t.Errorf("found %d kinds in record.go, want at least 12", kinds)
 	}
 	if by, known := audit.WhoWrites("new"); known || by != audit.Nobody {
-		t.Errorf("a kind without a row may be written by %s", by)
+		t.Errorf("WhoWrites for an unknown kind = %s, want Nobody and known = false", by)
 	}
 }
 
@@ -101,16 +101,17 @@ func TestANodeWritesAboutItselfAlone(t *testing.T) {
 	} {
 		doubt := tc.writer.Implausible(&tc.record)
 		if (doubt == "") != (tc.doubt == "") || !strings.Contains(doubt, tc.doubt) {
-			t.Errorf("%s: doubt %q, want %q", name, doubt, tc.doubt)
+			t.Errorf("%s: Implausible = %q, want %q", name, doubt, tc.doubt)
 		}
 
 		read := tc.writer.Read(tc.record)
 		if read.Node != "n1" || read.Region != "eu" {
-			t.Errorf("%s: read as of %s in %s", name, read.Node, read.Region)
+			t.Errorf("%s: Read attributes the record to node %s in region %s, want n1 in eu", name, read.Node, read.Region)
 		}
 		if tc.doubt == "" && read.Kind != tc.record.Kind || tc.doubt != "" &&
 			(read.Kind != audit.KindForged || read.Detail["claims"] != string(tc.record.Kind)) {
-			t.Errorf("%s: read as %s %v", name, read.Kind, read.Detail)
+			t.Errorf("%s: Read returned kind %s with detail %v, want the original kind if plausible, or else forged with the original kind in claims",
+				name, read.Kind, read.Detail)
 		}
 	}
 }
@@ -199,10 +200,10 @@ func TestTimesFitTheCheckpoints(t *testing.T) {
 		}
 
 		if !slices.Equal(found, tc.want) {
-			t.Errorf("%s: found %v, want %v", name, r.Findings(), tc.want)
+			t.Errorf("%s: findings = %v, want the kinds %v", name, r.Findings(), tc.want)
 		}
 		if r.OK() == slices.Contains(tc.want, audit.FindingForged) {
-			t.Errorf("%s: OK is %v", name, r.OK())
+			t.Errorf("%s: OK() = %v, want false if and only if a record is forged", name, r.OK())
 		}
 	}
 }

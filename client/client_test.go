@@ -15,15 +15,16 @@ func TestDialRejectsMissingOrEmptyProfile(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "ana.json")
 	if _, err := client.Dial(path); status.Code(err) != codes.NotFound {
-		t.Errorf("no profile: %v", err)
+		t.Errorf("Dial with a missing profile: got error %v, want NotFound", err)
 	}
 	if _, err := client.DialJSON([]byte("{}")); status.Code(err) != codes.InvalidArgument {
-		t.Errorf("empty profile: %v", err)
+		t.Errorf("DialJSON with an empty profile: got error %v, want InvalidArgument", err)
 	}
 
 	_, err := client.Dial(path)
 	if got := client.InfoOf(err); got.Code != "not_found" || len(status.Convert(err).Details()) != 1 {
-		t.Errorf("no profile: %+v, with the details %v", got, status.Convert(err).Details())
+		t.Errorf("error info for a missing profile = %+v with details %v, want code not_found and one detail",
+			got, status.Convert(err).Details())
 	}
 }
 

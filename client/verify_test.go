@@ -193,10 +193,10 @@ func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 		Groups: []string{"dev/engineering"}, GroupsIncomplete: true, Claims: claims, ACR: "phr", Username: "ana",
 		Device: &client.Device{Authority: "laptops", ID: "C02XK1", Serial: "1f"}}
 	if _, got := serve(v, tk.sign(t)); !cmp.Equal(got, want) {
-		t.Fatal(cmp.Diff(want, got))
+		t.Fatalf("identity differs (-want +got):\n%s", cmp.Diff(want, got))
 	}
 	if _, ok := client.IdentityFrom(t.Context()); ok {
-		t.Error("an identity without the middleware")
+		t.Error("IdentityFrom returned an identity for a context that did not pass the middleware, want none")
 	}
 
 	claim := func(name string, value any) string {
@@ -249,10 +249,10 @@ func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 	} {
 		who, err := v.Verify(request(test.assertions...))
 		if err == nil || who.Subject != "" || !strings.Contains(err.Error(), test.reason) {
-			t.Errorf("%s: %+v, %v, want an error with %q", test.name, who, err, test.reason)
+			t.Errorf("%s: Verify = %+v, %v; want an error with %q", test.name, who, err, test.reason)
 		}
 		if status, seen := serve(v, test.assertions...); status != http.StatusUnauthorized || seen != nil {
-			t.Errorf("%s: status %d, and the handler got %+v", test.name, status, seen)
+			t.Errorf("%s: status = %d and the handler saw %+v, want 401 without calling the handler", test.name, status, seen)
 		}
 	}
 
@@ -263,7 +263,7 @@ func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 		"many groups":           claim("groups", slices.Repeat([]string{"dev/engineering"}, 2000)),
 	} {
 		if _, err := v.Verify(request(assertion)); err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Verify rejected a valid assertion: %v", name, err)
 		}
 	}
 }
@@ -277,7 +277,7 @@ func TestNewVerifierRefusesWeakConfig(t *testing.T) {
 		"plain HTTP":  {Issuer: issuer, Audience: group, JWKSURLs: []string{"https://eu", "http://us"}},
 	} {
 		if _, err := client.NewVerifier(c); err == nil {
-			t.Errorf("%s: accepted", name)
+			t.Errorf("%s: NewVerifier accepted the configuration, want an error", name)
 		}
 	}
 }
@@ -296,7 +296,7 @@ func TestKeyRotationAndRevocation(t *testing.T) {
 		second := m.announce("k2")
 		m.answers(v, second, "k2", 401, "new key within a second of a fetch")
 		if n := m.fetched(); n != 2 {
-			t.Errorf("%d fetches from two addresses: anybody can make the application call the mesh", n)
+			t.Errorf("key set fetches = %d, want 2, one per URL: unknown key IDs must not let anyone trigger more fetches", n)
 		}
 
 		time.Sleep(time.Second)
@@ -326,7 +326,7 @@ func TestVerifierWithUnreachableKeys(t *testing.T) {
 			t.Helper()
 			started := time.Now()
 			if m.answers(v, key, "k1", 200, what); time.Since(started) > limit {
-				t.Errorf("%s: took %s", what, time.Since(started))
+				t.Errorf("%s: verification took %s, want at most %s", what, time.Since(started), limit)
 			}
 			time.Sleep(2 * time.Minute)
 		}
@@ -352,7 +352,7 @@ func TestOtherRequestsDoNotDelayUnknownKeyFetch(t *testing.T) {
 			requests.Go(func() {
 				started := time.Now()
 				if got, _ := serve(v, assertion); got != 401 || time.Since(started) > 10*time.Second {
-					t.Errorf("status %d after %s", got, time.Since(started))
+					t.Errorf("got status %d after %s, want 401 within 10s", got, time.Since(started))
 				}
 			})
 			time.Sleep(3 * time.Second)
@@ -379,7 +379,7 @@ func FuzzAssertion(f *testing.F) {
 	f.Fuzz(func(t *testing.T, assertion string) {
 		// An ECDSA signature can be varied without the key, but the signed claims cannot.
 		if who, err := v.Verify(request(assertion)); err == nil && !cmp.Equal(who, want) {
-			t.Errorf("verified %q: %+v", assertion, who)
+			t.Errorf("Verify accepted %q with the identity %+v, want only the identity that was signed", assertion, who)
 		}
 	})
 }
@@ -403,11 +403,11 @@ func FuzzParseKeys(f *testing.F) {
 	f.Fuzz(func(t *testing.T, data []byte) {
 		keys, err := client.ParseKeys(data)
 		if err != nil && keys != nil {
-			t.Error("keys and an error")
+			t.Error("ParseKeys returned both keys and an error, want only one of them")
 		}
 		for kid, key := range keys {
 			if _, err := key.ECDH(); kid == "" || err != nil { // ECDH rejects a point that is not on the curve
-				t.Errorf("key %q: %v", kid, err)
+				t.Errorf("ParseKeys returned key %q, want a non-empty ID and a valid point; error: %v", kid, err)
 			}
 		}
 	})

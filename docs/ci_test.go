@@ -13,7 +13,7 @@ func TestCIRecipesOpenNoApplication(t *testing.T) {
 	t.Parallel()
 	examples := regexp.MustCompile("(?s)```yaml\n(kind: Service.*?)```").FindAllSubmatch(must.Get(os.ReadFile("ci.md")), -1)
 	if len(examples) == 0 {
-		t.Fatal("the guide has no Service")
+		t.Fatal("ci.md has no Service example, want at least one")
 	}
 
 	for _, example := range examples {

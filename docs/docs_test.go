@@ -68,12 +68,12 @@ func TestExamplesParse(t *testing.T) {
 			}
 		}
 		if _, err := resource.Compile(docs, nil); err != nil { // The examples on one page must compile together.
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: the examples do not compile together: %v", name, err)
 		}
 	}
 
 	if found < 6 {
-		t.Errorf("only %d examples were found: does the pattern still fit?", found)
+		t.Errorf("found %d YAML examples, want at least 6; check that yamlBlock still matches the pages", found)
 	}
 }
 
@@ -94,7 +94,7 @@ func parseExample(t *testing.T, at, text string) (docs []resource.Document) {
 		docs, err = resource.Parse(at, []byte(text))
 	}
 	if err != nil {
-		t.Errorf("%s: %v", at, err)
+		t.Errorf("%s is invalid: %v", at, err)
 	}
 	return docs
 }
@@ -140,7 +140,7 @@ func TestEveryFieldOfEachKindIsExplained(t *testing.T) {
 		"DeviceAuthority": reflect.TypeFor[resource.DeviceAuthority](),
 	}
 	if got := slices.Sorted(maps.Keys(specs)); !slices.Equal(got, resource.Kinds()) {
-		t.Fatalf("this test knows the kinds %v, the mesh %v", got, resource.Kinds())
+		t.Fatalf("this test covers the kinds %v, want all kinds of the mesh: %v", got, resource.Kinds())
 	}
 
 	for kind, spec := range specs {
@@ -170,12 +170,12 @@ func TestEveryKeyOfAnItemIsExplained(t *testing.T) {
 	text := section(t, page(t, "configuration.md"), "#### Access rules: allow and deny")
 	names := slices.Collect(maps.Keys(keys))
 	if len(keys) < 13 {
-		t.Fatalf("an item with all its keys has only %v", names)
+		t.Fatalf("a fully populated policy.Item has the keys %v, want at least 13", names)
 	}
 
 	for _, key := range names {
 		if !strings.Contains(text, "`"+key+"`") {
-			t.Errorf("configuration.md, items: %s is not explained", key)
+			t.Errorf("configuration.md, access rules: the key %s is not documented", key)
 		}
 	}
 }
@@ -187,7 +187,7 @@ func section(t *testing.T, text, heading string) string {
 	t.Helper()
 	_, rest, ok := strings.Cut(fence.ReplaceAllString(text, ""), "\n"+heading+"\n")
 	if !ok {
-		t.Fatalf("no heading %q", heading)
+		t.Fatalf("the page has no heading %q", heading)
 	}
 
 	rank := strings.Count(strings.Fields(heading)[0], "#")

@@ -41,5 +41,5 @@ func TestEnvoyForwardsWebSocketsToNodesOverHTTP1(t *testing.T) {
 			return
 		}
 	}
-	t.Errorf("there is no cluster %s with TLS and Envoy's default, HTTP/1.1", route[1])
+	t.Errorf("the Envoy example has no cluster %s that uses TLS and the default protocol, HTTP/1.1", route[1])
 }

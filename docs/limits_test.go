@@ -26,7 +26,7 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 	for _, m := range statedLimit.FindAllStringSubmatch(text, -1) {
 		n, _ := strconv.ParseInt(strings.ReplaceAll(m[1], ",", ""), 10, 64)
 		if code := all.value(t, m[3], ast.NewIdent(m[4])); code.String() != strconv.FormatInt(n*units[m[2]], 10) {
-			t.Errorf("limits.md says %q, and the constant is %s", m[0], code)
+			t.Errorf("limits.md says %q, but the constant is %s", m[0], code)
 		}
 		stated[m[3]+"."+m[4]] = true
 	}

@@ -97,7 +97,7 @@ func brokenLinks(t *testing.T, fsys fs.FS) (broken []string) {
 func TestLinksResolve(t *testing.T) {
 	t.Parallel()
 	for _, link := range brokenLinks(t, os.DirFS("..")) {
-		t.Error(link)
+		t.Errorf("broken link: %s", link)
 	}
 }
 
@@ -122,6 +122,6 @@ func TestBrokenLinksAreFound(t *testing.T) {
 	})
 	want := []string{"README.md: docs/b.md: no such file", "docs/a.md: #comment: no such heading"}
 	if !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("brokenLinks = %q, want %q", got, want)
 	}
 }

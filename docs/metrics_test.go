@@ -76,7 +76,7 @@ func TestMetricsAreExplainedAndNoOthersNamed(t *testing.T) {
 	t.Parallel()
 	names := metricNames(t)
 	if len(names) < 50 {
-		t.Fatalf("only %d metrics found: do the patterns still fit?", len(names))
+		t.Fatalf("found %d metrics in the source, want at least 50; check that the patterns still match", len(names))
 	}
 
 	reference := page(t, "metrics.md")
@@ -89,7 +89,7 @@ func TestMetricsAreExplainedAndNoOthersNamed(t *testing.T) {
 
 	dashboard := page(t, "../deploy/grafana/iapmesh.json")
 	if !json.Valid([]byte(dashboard)) {
-		t.Error("deploy/grafana/iapmesh.json is no JSON")
+		t.Error("deploy/grafana/iapmesh.json is not valid JSON")
 	}
 
 	for file, text := range map[string]string{"metrics.md": reference, "iapmesh.json": dashboard,
@@ -102,7 +102,7 @@ func TestMetricsAreExplainedAndNoOthersNamed(t *testing.T) {
 				base = strings.TrimSuffix(base, suffix)
 			}
 			if !names[name] && !names[base] {
-				t.Errorf("%s names %s, which no node has", file, name)
+				t.Errorf("%s mentions the metric %s, which the code does not define", file, name)
 			}
 		}
 	}
@@ -157,7 +157,7 @@ func TestEachAlertHasARunbook(t *testing.T) {
 	for _, r := range alertRules(t) {
 		alerts = append(alerts, r.Alert)
 		if severity := r.Labels["severity"]; severity != "critical" && severity != "warning" {
-			t.Errorf("%s: severity %q", r.Alert, severity)
+			t.Errorf("%s: severity = %q, want critical or warning", r.Alert, severity)
 		}
 		if !strings.Contains(tests, `alertname="`+r.Alert+`"`) {
 			t.Errorf("%s: no test in alerts_test.yaml makes it fire", r.Alert)
@@ -175,6 +175,7 @@ func TestEachAlertHasARunbook(t *testing.T) {
 		sections = append(sections, m[1])
 	}
 	if len(alerts) == 0 || !slices.Equal(alerts, sections) {
-		t.Errorf("alerts.yaml has the alerts %v, runbooks/alerts.md the sections %v", alerts, sections)
+		t.Errorf("alerts in alerts.yaml = %v, sections in runbooks/alerts.md = %v; want the same non-empty list",
+			alerts, sections)
 	}
 }

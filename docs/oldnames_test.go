@@ -26,14 +26,14 @@ func TestEachReleasedMetricIsThereOrHasARow(t *testing.T) {
 		}
 		for _, name := range mentioned.FindAllString(m.New+m.Instead, -1) {
 			if !today[name] {
-				t.Errorf("the row of %s names %s, which no node has", m.Old, name)
+				t.Errorf("the compat table entry for %s refers to %s, which the code does not define", m.Old, name)
 			}
 		}
 	}
 
 	slices.Sort(rows)
 	if slices.Sort(gone); !slices.Equal(rows, gone) {
-		t.Errorf("these metrics are gone:\n%v\nthe table has:\n%v", gone, rows)
+		t.Errorf("metrics removed since 0.1:\n%v\nthe compat table lists:\n%v\nwant the same names", gone, rows)
 	}
 
 	var file struct {

@@ -24,13 +24,13 @@ func TestJWKSExamplesUseTheApplicationsHost(t *testing.T) {
 				found++
 				audience := regexp.MustCompile(`(?i)\b(aud|audience|host)\W+` + regexp.QuoteMeta(m[1]))
 				if !audience.MatchString(example) {
-					t.Errorf("%s: the host of %s is not the example's audience", name, m[0])
+					t.Errorf("%s: the host of %s differs from the example's audience, want the application's own host", name, m[0])
 				}
 			}
 		}
 	}
 	if found < 3 {
-		t.Errorf("only %d addresses were found: does the pattern still fit?", found)
+		t.Errorf("found %d JWKS URLs, want at least 3; check that the pattern still matches", found)
 	}
 }
 
@@ -49,7 +49,7 @@ func TestRunbooksRestoreAllRoles(t *testing.T) {
 		commands := strings.Join(shellBlock.FindAllString(page(t, "runbooks/"+name), -1), "\n")
 		for _, m := range roles.FindAllStringSubmatch(commands, -1) {
 			if m[1] != want {
-				t.Errorf("runbooks/%s: %s, but install.md gives each node %s", name, m[0], want)
+				t.Errorf("runbooks/%s uses %s, want the roles that install.md gives each node: %s", name, m[0], want)
 			}
 		}
 	}

@@ -19,7 +19,7 @@ func TestTerraformKnowsEveryKeyOfNodeYAML(t *testing.T) {
 	want := keysBelow(reflect.TypeFor[node.Config](), "")
 	for _, path := range want {
 		if strings.Count(path, ".") > levels {
-			t.Errorf("%s: main.tf of the module needs one more level", path)
+			t.Errorf("%s is nested deeper than the module's main.tf supports; add one more level there", path)
 		}
 	}
 

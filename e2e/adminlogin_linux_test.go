@@ -23,10 +23,10 @@ func (b *checkedBrowser) signsInAnAdministrator() {
 	u.fails("which a login never replaces", "admin", "login", u.host, "--profile-out", m.Profile)
 	u.fails("has no session", "admin", "logout", "--profile", m.Profile)
 	if textOf(t, m.Profile) != stored {
-		t.Fatal("the stored profile has changed")
+		t.Fatal("login or logout changed the stored profile, want it untouched")
 	}
 
-	t.Log("the browser carries the code to the CLI")
+	t.Log("the browser passes the login code to the CLI")
 	u.runsWithBrowser([]string{"admin", "login", u.host, "--no-browser=false"}, func(address string) string {
 		b.signsInAs("ana", address)
 		b.checks("admin-login-confirm", "as an administrator?", "ana@example.com", "owner")
@@ -39,7 +39,7 @@ func (b *checkedBrowser) signsInAnAdministrator() {
 	harness.Says(&u.CommandLine, false, "OK: device_url", "doctor", "-o", "wide")
 	harness.Says(&u.CommandLine, false, "admin.login", "audit", "query", "--kind", "admin", "-o", "json")
 
-	t.Log("a viewer pastes the code")
+	t.Log("a viewer signs in by pasting the code")
 	b.forgetsCookies(true)
 	file, copied := filepath.Join(t.TempDir(), "bob.json"), filepath.Join(t.TempDir(), "copy.json")
 	login := []string{"admin", "login", u.host, "--profile-out", file, "--no-browser"}
@@ -53,7 +53,7 @@ func (b *checkedBrowser) signsInAnAdministrator() {
 	})
 	u.prints("administrator bob@example.com role viewer", "whoami", "--profile", file)
 
-	t.Log("a logout deletes the profile, and ends its copies")
+	t.Log("a logout deletes the profile and invalidates its copies")
 	harness.WriteFile(t, copied, textOf(t, file))
 	u.prints("signed out bob@example.com", "admin", "logout", "--profile", file)
 	u.fails("you are not signed in", "admin", "logout", "--profile", file)
@@ -72,7 +72,7 @@ func (b *checkedBrowser) requiresAnAdministratorsDevice() {
 	l.signsIn()
 	l.reads("Sign out", "Live.")
 
-	t.Log("the laptop's open connection has no certificate, but its first attempt works")
+	t.Log("the laptop can log in on its first attempt, although its open connection has no client certificate")
 	harness.ReplaceInFile(t, m.MeshYAML, "  command_line:", "  devices: [laptops]\n  command_line:")
 	m.Run("apply", "-f", m.MeshYAML, "--wait")
 	u := newUserTerminal(t, m, console)

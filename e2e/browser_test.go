@@ -78,7 +78,7 @@ func TestBrowser(t *testing.T) {
 		const form = await fetch("/form", {method: "POST", body: "text"})
 		return [message, event.type, (await form.json()).body_bytes].join()
 	})()`); got != "a message,tick,4" {
-		t.Errorf("the page got %s", got)
+		t.Errorf("results of the WebSocket, event stream and POST = %s, want a message,tick,4", got)
 	}
 
 	b.signsInACommandLine(west)
@@ -147,7 +147,7 @@ func TestBrowserSignInKeepsURL(t *testing.T) {
 		b.visits(link)
 		b.arrives(m.Provider.Issuer + "/login")
 		if at := b.location(); strings.Contains(at, "#") {
-			t.Errorf("the provider can read the fragment: %.300s", at)
+			t.Errorf("the provider's URL %.300s contains the fragment, want it hidden from the provider", at)
 		}
 
 		b.does("sign in",
@@ -235,7 +235,7 @@ func (b *browser) signsInACommandLine(in harness.Region) {
 	for lines.Scan() { // drain the output until the command exits
 	}
 	if err = errors.Join(err, cmd.Wait()); err != nil {
-		b.t.Errorf("iapmesh login: %v: %s", err, lines.Text())
+		b.t.Errorf("iapmesh login failed: %v; last output line: %s", err, lines.Text())
 	}
 }
 
@@ -273,7 +273,7 @@ func (b *browser) signsInElsewhere(in harness.Region) {
 	b.reads("Hello, "+ana.Name, ana.Username, "verified")
 
 	copied := b.session(in.URL(api, "/"))
-	harness.Eventually(b.t, harness.DoneWithin, "the API serves her at once", func() error {
+	harness.Eventually(b.t, harness.DoneWithin, "the API host accepts the session without another sign-in", func() error {
 		a, err := copied.Tries(in, api, "/hello") // fails until the certificate covers the host
 		if err == nil && a.Status != http.StatusOK {
 			err = fmt.Errorf("status %d", a.Status)
@@ -345,7 +345,7 @@ func (b *browser) session(page string) *harness.Person {
 	defer cancel()
 	found, err := chromedp.Call(ctx, network.GetCookies, network.GetCookiesParams{URLs: []string{page}})
 	if err != nil {
-		b.t.Fatalf("cookies of %s: %v", page, err)
+		b.t.Fatalf("get the cookies of %s: %v", page, err)
 	}
 
 	at, err := url.Parse(page)
@@ -357,7 +357,8 @@ func (b *browser) session(page string) *harness.Person {
 	for _, c := range found.Cookies {
 		if strings.HasPrefix(c.Name, "__Host-iapmesh_session") {
 			if !c.HTTPOnly || !c.Secure || c.SameSite != network.CookieSameSiteLax {
-				b.t.Errorf("cookie %s: HttpOnly %v, Secure %v, SameSite %s", c.Name, c.HTTPOnly, c.Secure, c.SameSite)
+				b.t.Errorf("cookie %s: HttpOnly = %v, Secure = %v, SameSite = %s; want true, true, Lax",
+					c.Name, c.HTTPOnly, c.Secure, c.SameSite)
 			}
 			p.API.Jar.SetCookies(at,
 				[]*http.Cookie{{Name: c.Name, Value: c.Value, Path: "/", Secure: true, HttpOnly: true}})
@@ -500,7 +501,7 @@ func (b *browser) reads(words ...string) {
 		}
 	}()
 
-	harness.Eventually(b.t, pageWithin, "the page says what it should", func() error {
+	harness.Eventually(b.t, pageWithin, "the page contains the expected text", func() error {
 		ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
 		defer cancel()
 		text, err := chromedp.Run(ctx, chromedp.Text("body"))
@@ -523,7 +524,7 @@ func (b *browser) shot(name string) {
 	defer cancel()
 	png, err := chromedp.Run(ctx, chromedp.CaptureScreenshot())
 	if err != nil {
-		b.t.Errorf("picture of %s: %v", name, err)
+		b.t.Errorf("take screenshot %s: %v", name, err)
 		return
 	}
 	if err := os.WriteFile(filepath.Join(b.dir, name+".png"), png, 0o644); err != nil {

@@ -153,7 +153,8 @@ func TestShortChaosRunEndsOnTime(t *testing.T) {
 		}
 
 		if took := time.Since(start); took < p.chaos || took > p.chaos+outlastsRule {
-			t.Errorf("CHAOS=%s took %s", p.chaos, took)
+			t.Errorf("a run with CHAOS=%s took %s, want it to overrun by at most one scenario and never end early",
+				p.chaos, took)
 		}
 		if !played[lasting] || !played[0] {
 			t.Errorf("played lasting scenarios: %t, other scenarios: %t; want both", played[lasting], played[0])
@@ -172,7 +173,7 @@ func (tr *traffic) plays(visitor *user, f round) {
 
 	controls := w.controls()
 	if err := tr.blocks(tr.signsIn(controls[len(controls)-1])); err != nil {
-		w.T.Errorf("before the fault: %v", err)
+		w.T.Errorf("block a user before the fault: %v", err)
 	}
 
 	tr.during(visitor, func() { f.does(tr, f.lasts) })
@@ -182,6 +183,6 @@ func (tr *traffic) plays(visitor *user, f round) {
 		w.T.FailNow()
 	}
 
-	w.T.Logf("PASSED: %s: %s broken, %s until all was proved", f.name, broken.Round(time.Second),
-		(time.Since(began) - broken).Round(time.Second))
+	w.T.Logf("PASSED: %s: the fault lasted %s, and verifying recovery took %s",
+		f.name, broken.Round(time.Second), (time.Since(began) - broken).Round(time.Second))
 }

@@ -150,7 +150,7 @@ func (c *programs) signsIn(in harness.Region) {
 	}
 
 	var address string
-	harness.Eventually(c.T, harness.ReadyWithin, "login prints an address", func() error {
+	harness.Eventually(c.T, harness.ReadyWithin, "iapmesh login prints a sign-in URL", func() error {
 		if address = regexp.MustCompile(`https://\S+`).FindString(said.String()); address == "" {
 			return errors.New(said.String())
 		}
@@ -158,7 +158,7 @@ func (c *programs) signsIn(in harness.Region) {
 	})
 
 	ana := c.Person("ana")
-	harness.Eventually(c.T, harness.DoneWithin, "the browser confirms", func() error {
+	harness.Eventually(c.T, harness.DoneWithin, "the browser has confirmed the sign-in", func() error {
 		page, err := ana.Browser.SignIn(c.T.Context(), address, ana.Username, ana.Password)
 		if err != nil {
 			return err
@@ -174,7 +174,7 @@ func (c *programs) signsIn(in harness.Region) {
 	})
 
 	if err := cmd.Wait(); err != nil {
-		c.T.Fatalf("%v: %s", err, said)
+		c.T.Fatalf("iapmesh login failed: %v; output: %s", err, said)
 	}
 }
 
@@ -230,7 +230,8 @@ func usesGit(t *testing.T, c *programs, before bool) {
 		// With a wrong password, Git shows the user how to get a token.
 		if out, err := as("wrong", "clone", at, "nothing"); err == nil || !strings.Contains(out,
 			"remote: Sign in first") || !strings.Contains(out, "iapmesh token git.localhost") {
-			t.Errorf("with a wrong password: %v\n%s", err, out)
+			t.Errorf("git clone with a wrong password: error %v, want a failure that explains how to get a token:\n%s",
+				err, out)
 		}
 		git("clone", at, "shop")
 	}
@@ -250,18 +251,18 @@ func usesGit(t *testing.T, c *programs, before bool) {
 	if before {
 		git("clone", at, "clone")
 		if got, err := os.ReadFile(filepath.Join(c.Dir, "clone", name)); err != nil || !bytes.Equal(got, file) {
-			t.Errorf("of %d bytes, %d came back: %v", len(file), len(got), err)
+			t.Errorf("pushed %d bytes and cloned %d back (error %v), want identical contents", len(file), len(got), err)
 		}
 	}
 
 	// A CI job can read with its service key, but cannot push.
 	token := strings.TrimSpace(c.Run("token", "git.localhost", "--key-file", "job.key"))
 	if out, err := as(token, "ls-remote", at); err != nil || !strings.Contains(out, "refs/heads/") {
-		t.Errorf("a service sees %s, %v", out, err)
+		t.Errorf("git ls-remote as a service = %s, error %v; want the branches listed", out, err)
 	}
 	if out, err := as(token, "-C", "shop", "push", "origin", "HEAD:refs/heads/job"); err == nil ||
 		!strings.Contains(out, "403") {
-		t.Errorf("a service pushed: %s", out)
+		t.Errorf("git push as a service: want a 403 failure, got output: %s", out)
 	}
 }
 
@@ -355,19 +356,20 @@ func usesRclone(t *testing.T, c *programs, before bool) {
 		rclone("move", at+"new", at+"old") // the directory
 		got := strings.Split(rclone("lsf", "-R", "--files-only", at), "\n")
 		if slices.Sort(got); !slices.Equal(got, []string{"", "copied/é %#?&+;.bin", "old/moved.bin"}) {
-			t.Errorf("%s has %q", at, got)
+			t.Errorf("files in %s = %q, want only the copied file and old/moved.bin", at, got)
 		}
 
 		rclone("copyto", at+"old/moved.bin", filepath.Join(local, "back"))
 		if got, err := os.ReadFile(filepath.Join(local, "back")); err != nil || !bytes.Equal(got, data) {
-			t.Errorf("%s: of %d bytes, %d came back: %v", at, len(data), len(got), err)
+			t.Errorf("%s: uploaded %d bytes and downloaded %d (error %v), want identical contents",
+				at, len(data), len(got), err)
 		}
 	}
 }
 
 func usesGRPC(t *testing.T, c *programs, _ bool) {
 	if _, err := os.Stat(c.grpcurl); err != nil {
-		t.Skip("there is no grpcurl")
+		t.Skip("grpcurl is not installed")
 	}
 
 	// grpcurl does not use HTTPS_PROXY, so it connects through a local TCP forwarder.
@@ -394,7 +396,7 @@ func usesGRPC(t *testing.T, c *programs, _ bool) {
 	out := c.does(t, "", c.grpcurl, "-cacert", c.CAFile, "-authority", "grpc.localhost", "-H",
 		"Authorization: Bearer "+c.token(t, "grpc.localhost"), l.Addr().String(), "grpc.health.v1.Health/Check")
 	if !strings.Contains(out, "SERVING") {
-		t.Errorf("the application says %s", out)
+		t.Errorf("gRPC health check = %s, want SERVING", out)
 	}
 }
 
@@ -403,13 +405,13 @@ func usesCurl(t *testing.T, c *programs, _ bool) {
 	for _, header := range []string{"Authorization", "Proxy-Authorization"} {
 		out := c.does(t, header+": Bearer "+token, "curl", "-sS", "--fail", "-H", "@-", "https://echo.localhost/echo")
 		if !strings.Contains(out, "ana@example.com") || strings.Contains(out, token) {
-			t.Errorf("%s: the application got %s", header, out)
+			t.Errorf("token in the %s header: the application received %s, want ana's identity but not the token", header, out)
 		}
 	}
 
 	out := c.does(t, "user = \"any:"+token+"\"", "curl", "-sS", "--fail", "-K", "-", "https://echo.localhost/echo")
 	if !strings.Contains(out, "ana@example.com") {
-		t.Errorf("as password: the application got %s", out)
+		t.Errorf("token as the basic auth password: the application received %s, want ana's identity", out)
 	}
 }
 

@@ -98,7 +98,7 @@ func buildSkewable(t testing.TB) string {
 	}
 	const now = "\tsec, nsec, mono := runtimeNow()\n"
 	if !strings.Contains(string(source), now) {
-		t.Fatalf("%s no longer has the line %q: this test must learn how time.Now works now", original, now)
+		t.Fatalf("%s no longer has the line %q: update this test for the current implementation of time.Now", original, now)
 	}
 
 	write := func(name string, data []byte) string {
@@ -121,7 +121,7 @@ func buildSkewable(t testing.TB) string {
 		"-tags", "nocloud", "-o", program, "../cmd/iapmesh")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build with a clock that can be wrong: %v\n%s", err, out)
+		t.Fatalf("build the binary with a skewable clock: %v\n%s", err, out)
 	}
 	return program
 }

@@ -46,6 +46,6 @@ func TestConnectInATerminal(t *testing.T) {
 	term.Awaits("Press")
 	term.Types("\x03")
 	if shown := term.Ends(7); !strings.Contains(shown, "hello after 1") {
-		t.Errorf("the terminal shows %q", shown)
+		t.Errorf("terminal output = %q, want \"hello after 1\": one SIGINT, and a tunnel that still works", shown)
 	}
 }

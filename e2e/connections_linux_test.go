@@ -19,13 +19,13 @@ func (s *sshStory) isEndedByAnAdministrator() {
 	id, listed := s.lastRequest(), s.Run("get", "connections", "--user", "ana@example.com")
 	row := regexp.MustCompile(id + ` +ana@example.com +ssh +deploy +127.0.0.1:` + s.port + ` +build .* us-east`)
 	if !row.MatchString(listed) || strings.Count(listed, id) != 1 {
-		s.t.Errorf("want one row for %s:\n%s", id, listed)
+		s.t.Errorf("get connections: want exactly one row for %s, got:\n%s", id, listed)
 	}
 	s.ends(term, "iapmesh: An administrator has ended the connection: the server restarts",
 		"delete", "connection", id, "--reason", "the server restarts")
 
 	term = s.opensTerminal("ssh -N " + deploy) // with -N there is no session whose stderr could carry the reason
-	harness.Eventually(s.t, harness.DoneWithin, "ssh logs in", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "the SSH connection is listed", func() error {
 		return harness.Contains(s.Run("get", "connections"), " deploy ")
 	})
 	s.ends(term, "ended by an administrator: no forwarding today",
@@ -46,7 +46,7 @@ func (s *postgresStory) isEndedByAnAdministrator() {
 	listed := s.mesh.Run("get", "connections", "--route", "orders")
 	row := regexp.MustCompile(`(\w+) +ana@example.com +postgres +reader +127.0.0.1:` + s.port).FindStringSubmatch(listed)
 	if row == nil { // The first row is the newest connection.
-		s.t.Fatalf("psql is not listed:\n%s", listed)
+		s.t.Fatalf("get connections does not list the psql connection:\n%s", listed)
 	}
 
 	s.ana.isClosedWhenIdle("psql -XAt -U reader -v VERBOSITY=verbose", "FATAL:  57P05: "+idleMessage)
@@ -54,7 +54,7 @@ func (s *postgresStory) isEndedByAnAdministrator() {
 	s.awaitSleepers(0)
 	_ = psql.Wait() // psql is expected to fail
 	if err := harness.Contains(out.String(), "FATAL:  iapmesh: An administrator has ended the connection: it blocks the release"); err != nil {
-		s.t.Error(err)
+		s.t.Errorf("psql's error output: %v", err)
 	}
 }
 
@@ -70,7 +70,7 @@ func (s *mysqlStory) isEndedByAnAdministrator() {
 	s.awaitEndless(0)
 	_ = cmd.Wait() // mysql is expected to fail
 	if err := harness.Contains(out.String(), "iapmesh: An administrator has ended the connection: it blocks the release"); err != nil {
-		s.t.Error(err)
+		s.t.Errorf("mysql's error output: %v", err)
 	}
 }
 
@@ -129,6 +129,6 @@ func (u *databaseUser) isClosedWhenIdle(client, want string) {
 	input.Close()
 	_ = cmd.Wait() // the client is expected to fail
 	if err := harness.Contains(out.String(), want); err != nil {
-		t.Error(err)
+		t.Errorf("client output after the idle timeout: %v", err)
 	}
 }

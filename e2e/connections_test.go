@@ -58,7 +58,7 @@ func (b *checkedBrowser) endsAConnection() {
 		return
 	}
 	if err := <-ended; !strings.Contains(err.Error(), "ended by an administrator: the cache restarts") {
-		b.t.Errorf("bob reads: %v", err)
+		b.t.Errorf("bob's tunnel closed with %v, want the administrator's reason", err)
 	}
 
 	b.clicks("Show who is connected now")

@@ -42,7 +42,7 @@ func TestConsole(t *testing.T) {
 	b.fillsInTheFormAs("ana")
 	b.checks("overview", "All 3 regions are serving users. No action needed.", "1 request was refused", "Live.")
 	if labels := b.script(`String(document.querySelectorAll(".chart text").length)`); labels != "7" {
-		t.Errorf("the axes of the chart have %s labels, want 3 counts and 4 times", labels)
+		t.Errorf("the chart's axes have %s labels, want 7 (3 counts and 4 times)", labels)
 	}
 
 	b.seesWhoMayOpenWhat(refused.ID)
@@ -80,7 +80,7 @@ func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
 	b.clicks("Why?")
 	b.checks("request", "ana@example.com was denied access to billing", "the same decision", refused)
 	if copied := b.copies(); copied != refused {
-		b.t.Errorf("the button copies %q, want %q", copied, refused)
+		b.t.Errorf("the copy button copied %q, want the request ID %q", copied, refused)
 	}
 }
 
@@ -117,7 +117,7 @@ func (b *checkedBrowser) endsASession(bob *harness.Person) {
 	b.mesh.Person("mallory").SignsIn(west, b.mesh.Hosts.Echo)
 	b.reads("3 users are signed in", "Show 1 new session")
 	if rows := b.script(`String(document.querySelectorAll("tbody tr").length)`); rows != "2" {
-		b.t.Errorf("%s rows: a new one must wait behind its button", rows)
+		b.t.Errorf("session table has %s rows, want 2: a new session must stay hidden until its button is pressed", rows)
 	}
 
 	b.clicks("End session of bob@example.com")
@@ -138,7 +138,7 @@ func (b *checkedBrowser) handlesKeys() {
 	b.clicks("Rotate the keys of 3 proxies now")
 	b.checks("session-keys", "3 of 3 proxies sign with the newest key")
 	if b.mesh.Run("get", "session-keys") == before {
-		b.t.Error("the session keys are the same as before")
+		b.t.Error("session keys are unchanged after the rotation, want new keys")
 	}
 
 	b.clicks("Keys")
@@ -159,7 +159,7 @@ func (b *checkedBrowser) handlesKeys() {
 // watchesAKeyChange keeps a key's page open while the CLI rotates the key and then revokes it.
 func (b *checkedBrowser) watchesAKeyChange() {
 	b.mesh.Run("issue", "key", "--name", "spare", "--grant", "proxy", "--key-out", "spare.key")
-	harness.Eventually(b.t, pageWithin, "the console knows the key", func() error {
+	harness.Eventually(b.t, pageWithin, "the console shows the new key", func() error {
 		b.visits(b.mesh.In("eu-west").Console + "/keys/spare")
 		return harness.Contains(b.script("document.body.innerText"), "never been rotated")
 	})
@@ -211,10 +211,10 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	b.clicks("Your applications")
 	b.checks("portal", "Example Company", "Echo", "iapmesh connect tunnel.localhost:")
 	if drawn := b.script(`String([...document.images].filter(i => i.naturalWidth > 0).length)`); drawn != "2" {
-		b.t.Errorf("%s images are drawn, want the logo and an icon", drawn)
+		b.t.Errorf("the portal displays %s images, want 2 (the logo and an icon)", drawn)
 	}
 	if copied := b.copies(); !strings.HasPrefix(copied, "iapmesh login auth.localhost:") {
-		b.t.Errorf("the button copies %q", copied)
+		b.t.Errorf("the copy button copied %q, want an iapmesh login command for auth.localhost", copied)
 	}
 
 	b.visits(west.URL(b.mesh.Hosts.SignIn, "/.iapmesh/routes?q=nothing"))
@@ -224,7 +224,7 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	b.checks("denied", "finance-systems@example.com", "Example Company")
 	b.seesTheLogo()
 	if copied := b.copies(); len(copied) != 32 {
-		b.t.Errorf("the button copies %q, want a request ID", copied)
+		b.t.Errorf("the copy button copied %q, want a 32-character request ID", copied)
 	}
 
 	b.visits(west.URL(b.mesh.Hosts.Billing, "/.iapmesh/sign_out"))
@@ -268,7 +268,7 @@ func (b *checkedBrowser) connectsAnMCPClient() {
 	code := b.script(`new URLSearchParams(location.search).get("code") ?? ""`)
 	ctx := context.WithValue(b.t.Context(), oauth2.HTTPClient, b.mesh.Person("ana").API)
 	if _, err := client.Exchange(ctx, code, oauth2.VerifierOption(verifier)); err != nil {
-		b.t.Errorf("the code that the browser brought: %v", err)
+		b.t.Errorf("exchange the authorization code from the browser: %v", err)
 	}
 }
 
@@ -287,7 +287,7 @@ func (b *checkedBrowser) seesNodesFail() {
 	b.clicks("Users")
 	b.clicks("Connections")
 	b.checks("connections-incomplete", "This list is incomplete", "ap-south-1", "It cannot be reached")
-	harness.Eventually(b.t, harness.DoneWithin, "a missing recording names the silent proxy", func() error {
+	harness.Eventually(b.t, harness.DoneWithin, "the page for a missing recording names the unresponsive proxy", func() error {
 		b.visits(b.mesh.In("eu-west").Console + "/requests/0123456789/recording")
 		return harness.Contains(b.script("document.body.innerText"), "No response from ap-south-1")
 	})
@@ -418,7 +418,7 @@ func (b *checkedBrowser) checks(name string, words ...string) {
 
 	b.does("resize", chromedp.EmulateViewport(360, 900))
 	if b.script(`String(document.documentElement.scrollWidth > innerWidth)`) != "false" {
-		b.t.Errorf("%s scrolls sideways at 360 px", name)
+		b.t.Errorf("page %s scrolls horizontally at 360 px, want it to fit", name)
 	}
 
 	for _, width := range []int64{390, 1280} {
@@ -431,7 +431,7 @@ func (b *checkedBrowser) checks(name string, words ...string) {
 				b.t.Fatal(err)
 			}
 			if found := b.script(findings); found != "" {
-				b.t.Errorf("%s:\n%s", look, found)
+				b.t.Errorf("page %s has accessibility or layout problems:\n%s", look, found)
 			}
 			b.wholeShot(look)
 		}
@@ -449,6 +449,6 @@ func (b *checkedBrowser) wholeShot(name string) {
 		err = os.WriteFile(filepath.Join(b.dir, name+".png"), png, 0o644)
 	}
 	if err != nil {
-		b.t.Errorf("picture of %s: %v", name, err)
+		b.t.Errorf("take screenshot %s: %v", name, err)
 	}
 }

@@ -50,7 +50,8 @@ func TestConsoleShowsTwelveRows(t *testing.T) {
 		}
 		if b.script(`String([q, ...document.querySelectorAll(".actions :is(a, button)")]
 			.every(e => e.getBoundingClientRect().left >= answer.getBoundingClientRect().right))`) != "true" {
-			t.Errorf("%s: the search and the actions are not beside the heading", section)
+			t.Errorf("%s: the search field or an action is not to the right of the heading, want all of them beside it",
+				section)
 		}
 	}
 }

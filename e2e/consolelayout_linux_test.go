@@ -73,7 +73,7 @@ func (b *checkedBrowser) readsHostsAndRules() {
 	b.clicks("Preview access changes")
 	b.reads("mfa: 1h")
 	if found := b.script(`document.body.innerText.match(/.*\dm0s.*/)?.[0] ?? ""`); found != "" {
-		b.t.Errorf("the preview says %q", found)
+		b.t.Errorf("the preview contains %q, want durations without a trailing 0s", found)
 	}
 
 	b.mesh.Run("apply", "-f", file, "--wait")
@@ -82,7 +82,7 @@ func (b *checkedBrowser) readsHostsAndRules() {
 	const lines = `String(Math.round(Math.max(...[...document.querySelectorAll(".host")].map(e =>
 		e.offsetHeight / parseFloat(getComputedStyle(e).lineHeight)))))`
 	if got := b.script(lines); got != "1" {
-		b.t.Errorf("a host name takes %s lines", got)
+		b.t.Errorf("the longest host name takes %s lines, want 1", got)
 	}
 
 	b.clicks("hr")

@@ -54,7 +54,7 @@ func TestConsoleUsersAndDevices(t *testing.T) {
 	b.clicks("Unblock")
 	b.reads("The change is in force on 3 of 3 nodes")
 	if out := m.Run("get", "devices"); strings.Contains(out, "blocked") {
-		t.Errorf("the device is still blocked:\n%s", out)
+		t.Errorf("get devices still shows a blocked device after unblocking:\n%s", out)
 	}
 
 	b.clicks("Nodes")
@@ -83,7 +83,7 @@ func (b *checkedBrowser) runsTheCommandsThatAddANode() {
 	shown := strings.Split(b.script(`[...document.querySelectorAll("#add pre")].map(e => e.textContent)
 		.filter(text => text.startsWith("iapmesh")).join("\n")`), "\n")
 	if len(shown) < 2 {
-		b.t.Fatalf("the page shows %q, want issue key and setup", shown)
+		b.t.Fatalf("the Add a node page shows the commands %q, want issue key and setup", shown)
 	}
 
 	run := func(command string, more ...string) string {
@@ -99,7 +99,7 @@ func (b *checkedBrowser) runsTheCommandsThatAddANode() {
 	printed := run(shown[0])
 	for _, join := range shown[1:] {
 		if !strings.Contains(printed, join+"\n") {
-			b.t.Errorf("the page shows %q, but issue key prints:\n%s", join, printed)
+			b.t.Errorf("the page shows the command %q, but issue key does not print it:\n%s", join, printed)
 		}
 		run(join, "--help") // fails for an unknown flag
 	}

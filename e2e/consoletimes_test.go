@@ -34,7 +34,8 @@ func (b *checkedBrowser) readsTimesInTheOwnZone() {
 		at, text, title := b.firstTime(selector)
 		if !strings.HasSuffix(text, at.Add(offset).Format("15:04:05 ")+zone) ||
 			title != at.Format("2006-01-02 15:04:05 UTC") {
-			b.t.Errorf("%s is shown as %q, with the title %q", at, text, title)
+			b.t.Errorf("time %s is shown as %q with the title %q, want the text in the selected zone and the title in UTC",
+				at, text, title)
 		}
 	}
 
@@ -65,7 +66,7 @@ func (b *checkedBrowser) searchesDays() {
 			document.getElementById("` + field + `")); ""`)
 	}
 	if period := b.script(`document.getElementById("from").value`); period != "dates" {
-		b.t.Errorf("beside two dates, the period is %q", period)
+		b.t.Errorf("after entering two dates, the period selector = %q, want \"dates\"", period)
 	}
 
 	b.clicks("Search")
@@ -73,13 +74,13 @@ func (b *checkedBrowser) searchesDays() {
 		"--since "+day.Format(time.DateOnly)+"T00:00:00+05:30", "Export as CSV")
 	if b.script(`(e => { const box = e.offsetWidth; e.style.width = "auto"; const needed = e.offsetWidth
 		e.style.width = ""; return String(box >= needed) })(document.getElementById("kind"))`) != "true" {
-		b.t.Error("a choice under Show is clipped")
+		b.t.Error("an option of the Show selector is clipped, want the selector wide enough")
 	}
 }
 
 func (b *checkedBrowser) seesTheLogo() {
 	b.t.Helper()
 	if b.script(`String(document.querySelector(".owner img")?.naturalWidth > 0)`) != "true" {
-		b.t.Errorf("no logo is drawn at %s", b.location())
+		b.t.Errorf("the page at %s does not display the organization's logo", b.location())
 	}
 }

@@ -48,13 +48,13 @@ func TestConsoleTraffic(t *testing.T) {
 	b.checks("traffic-route", "Traffic in the last 24 hours in eu-west", "p95", application.URL, "Missing data")
 	if b.script(`String(getComputedStyle(document.querySelector(".is-bad rect")).fill !=
 		getComputedStyle(document.querySelector(".chart rect")).fill)`) != "true" {
-		t.Error("errors have the same color as requests")
+		t.Error("the chart draws errors and requests in the same color, want different colors")
 	}
 	if b.script(`String(document.querySelector("rect.gap, .gap rect"))`) != "null" {
-		t.Error("missing data is drawn as a bar")
+		t.Error("the chart draws missing data as a bar, want no bar")
 	}
 
-	harness.Eventually(t, pageWithin, "the CLI finds only the error", func() error {
+	harness.Eventually(t, pageWithin, "query audit --errors returns only the failed request", func() error {
 		out := m.Run("query", "audit", "--errors", "--region", "eu-west")
 		if !strings.Contains(out, " 500 in") || strings.Contains(out, "/shop/cart") {
 			return fmt.Errorf("got %q", out)
@@ -66,7 +66,7 @@ func TestConsoleTraffic(t *testing.T) {
 
 	m.Run("apply", "-f", "devices.yaml", "--wait")
 	m.Run("revoke", "device", "laptops/dev-laptop")
-	harness.Eventually(t, pageWithin, "the CLI finds only the device", func() error {
+	harness.Eventually(t, pageWithin, "query audit --device returns only the device's records", func() error {
 		out := m.Run("query", "audit", "--device", "laptops/DEV-laptop")
 		if !strings.Contains(out, "revoke.device") || strings.Contains(out, "/shop/cart") {
 			return fmt.Errorf("got %q", out)

@@ -87,7 +87,7 @@ func (f *formTest) postsInPopup() {
 	address, _ := json.Marshal(f.formPage(f.provider, "/saml/acs", url.Values{"auto": {"yes"}}))
 	message := `new Promise(got => { onmessage = m => got(m.data); open(` + string(address) + `) })`
 	if got := f.script(message); got != "POST" {
-		f.t.Errorf("the opener was told %q", got)
+		f.t.Errorf("the popup posted the message %q to its opener, want \"POST\"", got)
 	}
 }
 
@@ -131,7 +131,7 @@ func (f *formTest) isRefused() {
 	f.reads("does not name that website")
 
 	if posts := f.received.Load() - before; posts != 0 {
-		f.t.Errorf("the application got %d refused forms", posts)
+		f.t.Errorf("the application received %d forms that should have been refused, want 0", posts)
 	}
 }
 

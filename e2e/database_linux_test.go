@@ -82,7 +82,7 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	s.t.Cleanup(func() {
 		_ = server.Process.Signal(end)
 		if err := server.Wait(); s.t.Failed() {
-			s.t.Logf("the database ended with %v, after\n%s", err, harness.Tail(out.String(), 30))
+			s.t.Logf("the database server exited with %v; last output:\n%s", err, harness.Tail(out.String(), 30))
 		}
 	})
 }
@@ -119,14 +119,14 @@ func (u *databaseUser) prints(script, want string) {
 	cmd, stderr := u.command(databaseHost, script), &bytes.Buffer{}
 	cmd.Stderr = stderr
 	if out, err := cmd.Output(); err != nil || strings.TrimSpace(string(out)) != want {
-		u.db.t.Errorf("%s: %v, %q, want %q\n%s", script, err, out, want, stderr)
+		u.db.t.Errorf("script %s: error %v, output %q; want success and %q\n%s", script, err, out, want, stderr)
 	}
 }
 
 func (u *databaseUser) isRefused(host, script, why string) {
 	u.db.t.Helper()
 	if out, err := u.command(host, script).CombinedOutput(); err == nil || !regexp.MustCompile(why).Match(out) {
-		u.db.t.Errorf("%s: %v, %q, want a failure with %q", script, err, out, why)
+		u.db.t.Errorf("script %s: error %v, output %q; want a failure that matches %q", script, err, out, why)
 	}
 }
 
@@ -141,7 +141,7 @@ func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port stri
 	}
 	u.db.t.Cleanup(func() { _ = cmd.Wait() })
 
-	harness.Eventually(u.db.t, harness.ReadyWithin, "connect listens", func() error {
+	harness.Eventually(u.db.t, harness.ReadyWithin, "iapmesh connect is listening", func() error {
 		match = regexp.MustCompile(pattern).FindStringSubmatch(out.String())
 		if match == nil {
 			return errors.New(out.String())
@@ -160,7 +160,7 @@ func (u *databaseUser) hasRecorded(patterns ...string) (id string) {
 		out, err := u.db.mesh.Try("audit", "query", "--kind", "event", "--route", "orders", "--user", u.person.Username,
 			"--limit", "0", "-o", "json")
 		if strings.Contains(out, u.db.password) || strings.Contains(out, "top-secret") {
-			u.db.t.Fatal("the audit log has a secret")
+			u.db.t.Fatal("the audit log contains the database password or a secret value, want both redacted")
 		}
 
 		var lines, ids []string

@@ -89,7 +89,7 @@ func TestMySQLInteropBehindBalancer(t *testing.T) {
 			leave()
 			at.awaitEndless(0)
 			if err := bystander.PingContext(t.Context()); err != nil {
-				t.Errorf("the connection with the same id at the other server: %v", err)
+				t.Errorf("ping the connection that has the same ID on the other server: %v; want it unaffected", err)
 			}
 		})
 	}
@@ -107,7 +107,7 @@ func openMySQL(t *testing.T, to string) *sql.DB {
 
 func connectMySQL(t *testing.T, db *sql.DB) (conn *sql.Conn) {
 	t.Helper()
-	harness.Eventually(t, harness.ReadyWithin, "the database takes a connection", func() (err error) {
+	harness.Eventually(t, harness.ReadyWithin, "the database accepts a connection", func() (err error) {
 		conn, err = db.Conn(t.Context())
 		return err
 	})
@@ -145,7 +145,7 @@ func connectsWithTwin(
 			}
 		}
 	}
-	t.Fatal("no id is free at both servers")
+	t.Fatal("could not get the same connection ID on both servers in 10 attempts")
 	return nil, 0, nil, nil
 }
 
@@ -170,7 +170,7 @@ func TestPostgresInteropBehindBalancer(t *testing.T) {
 
 	_, to := s.ana.listens()
 	var conn *pgx.Conn
-	harness.Eventually(t, harness.ReadyWithin, "the balancer takes a connection", func() (err error) {
+	harness.Eventually(t, harness.ReadyWithin, "the load balancer accepts a connection", func() (err error) {
 		conn, err = pgx.Connect(t.Context(), to+" user=reader")
 		return err
 	})
@@ -195,7 +195,7 @@ func TestPostgresInteropBehindBalancer(t *testing.T) {
 	}
 	servers[port].awaitSleepers(0)
 	if refused, _ := errors.AsType[*pgconn.PgError](<-ended); refused == nil || refused.Code != "57014" {
-		t.Errorf("the statement ends with %v", refused)
+		t.Errorf("the canceled statement failed with %v, want SQLSTATE 57014", refused)
 	}
 	s.ana.hasRecorded(`event=cancel_request `, `event=cancel piece=\d+ process=\d+`)
 

@@ -43,7 +43,7 @@ func TestDeviceInChromium(t *testing.T) {
 	terminal := l.signsInACommandLine(west.URL(m.Hosts.Echo, ""), "laptops/dev-laptop")
 	terminal.asks(m.In("us-east").URL(m.Hosts.Echo, "/strong/device"), http.StatusOK)
 
-	harness.Eventually(t, harness.DoneWithin, "doctor has no finding, and so no warning", func() error {
+	harness.Eventually(t, harness.DoneWithin, "doctor reports no findings and confirms device_url", func() error {
 		out, err := m.Try("doctor", "-o", "wide")
 		if err != nil || !strings.Contains(out, "OK: device_url "+deviceURL) {
 			return errors.Join(err, errors.New(out))
@@ -98,14 +98,15 @@ func TestDeviceInterop(t *testing.T) {
 			here := l.signsInACommandLine(origin, "laptops/C02XK1")
 			here.asks(origin+"/hello", http.StatusOK)
 			if out, err := here.connects(c.application); err != nil || !strings.HasPrefix(out, "HTTP/1.") {
-				t.Errorf("connect on the device: %q, %v", out, err)
+				t.Errorf("iapmesh connect on the managed device: output %q, error %v; want an HTTP response", out, err)
 			}
 
 			elsewhere := l.pastesTheCode(origin)
 			elsewhere.asks(origin+"/hello", http.StatusForbidden)
 			out, err := elsewhere.connects(c.application)
 			if err == nil || !strings.Contains(out, "--step-up device=laptops") {
-				t.Errorf("connect on another computer: %q, %v", out, err)
+				t.Errorf("iapmesh connect on another computer: output %q, error %v; want a failure that suggests --step-up device=laptops",
+					out, err)
 			}
 		})
 		t.Run(b.name+"/unmanaged", func(t *testing.T) {
@@ -236,7 +237,7 @@ func (u *userTerminal) asks(address string, want int) {
 	token := strings.TrimSpace(u.RunByDefault("token", u.host))
 	a, _ := u.mesh.Person("ana").Gets(address, http.Header{"Authorization": {"Bearer " + token}})
 	if a.Status != want {
-		u.T.Errorf("%s with the token of the command line: %d, want %d: %s", address, a.Status, want, a.Body)
+		u.T.Errorf("GET %s with the CLI's token: status = %d, want %d: %s", address, a.Status, want, a.Body)
 	}
 }
 
@@ -428,7 +429,8 @@ func (c *deviceMesh) wantsCertificate(ctx context.Context, host string) (asked b
 func (c *deviceMesh) asksForCertificates(t *testing.T) {
 	for _, host := range []string{deviceHost, laptopsHost, mixedHost, "other.corp.localhost", c.Hosts.SignIn} {
 		if asked, err := c.wantsCertificate(t.Context(), host); err != nil || asked != (host == deviceHost) {
-			t.Errorf("%s asks for a certificate: %v, %v", host, asked, err)
+			t.Errorf("%s: requests a client certificate = %v, error %v; want a request only from the device host",
+				host, asked, err)
 		}
 	}
 
@@ -437,7 +439,7 @@ func (c *deviceMesh) asksForCertificates(t *testing.T) {
 	for _, path := range []string{"/.iapmesh/device", "/"} {
 		a, _ := c.Person("ana").Gets(c.balancer.URL(mixedHost, path), reused)
 		if a.Status != http.StatusMisdirectedRequest {
-			t.Errorf("%s on the connection to another host: %d %s", path, a.Status, a.Body)
+			t.Errorf("device host's %s on a connection to another host: status = %d, want 421: %s", path, a.Status, a.Body)
 		}
 	}
 }
@@ -451,7 +453,7 @@ func (c *deviceMesh) misdirected() string {
 func (c *deviceMesh) refusesByNginx(t *testing.T) {
 	bob := c.Person("bob")
 	if a := bob.SignsInAt(c.nginx.URL(nginxHost, "/limited")); a.Status != http.StatusOK {
-		t.Fatalf("the first request: %d %s", a.Status, a.Body)
+		t.Fatalf("first request to the rate-limited route: status = %d, want 200: %s", a.Status, a.Body)
 	}
 	for range 2 { // Each node has its own rate limit, and nginx alternates between its two nodes.
 		bob.Gets(c.nginx.URL(nginxHost, "/limited"), http.Header{})
@@ -473,7 +475,7 @@ func (c *deviceMesh) refusesByNginx(t *testing.T) {
 		lacks := func(name string) bool { return h.Get(name) == "" }
 		has := slices.DeleteFunc([]string{"Location", "Retry-After"}, lacks)
 		if got, want := fmt.Sprint(a.Status, has), fmt.Sprint(tc.status, tc.has); got != want {
-			t.Errorf("%s for %s: %s, want %s", tc.path, tc.headers.Get("Accept"), got, want)
+			t.Errorf("%s with Accept %s: status and headers = %s, want %s", tc.path, tc.headers.Get("Accept"), got, want)
 		}
 	}
 }

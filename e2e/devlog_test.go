@@ -16,11 +16,11 @@ func TestDevStopsWithoutWarnings(t *testing.T) {
 	const stopping = "shutting down gracefully"
 	out := m.Out.String()[before:]
 	if n := strings.Count(out, stopping); n != len(m.Regions) {
-		t.Errorf("%d of %d nodes logged %q", n, len(m.Regions), stopping)
+		t.Errorf("%d of %d nodes logged %q, want all of them", n, len(m.Regions), stopping)
 	}
 	for line := range strings.Lines(out) {
 		if strings.Contains(line, "level=WARN") || strings.Contains(line, "level=ERROR") {
-			t.Errorf("dev printed: %s", line)
+			t.Errorf("iapmesh dev logged a warning or error while stopping, want none: %s", line)
 		}
 	}
 }

@@ -57,7 +57,7 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	s.buildNetwork()
 	squidLog := s.startSquid()
 
-	t.Log("a site of 0.3 holds the entrance back, and keeps working")
+	t.Log("a site that runs 0.3 blocks enabling the tunnel endpoint, and keeps working")
 	here, err := hosts.Open(fmt.Sprintf("/proc/%d/ns/net", s.Cmd.Process.Pid))
 	if err != nil {
 		t.Fatal(err)
@@ -75,14 +75,14 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	}
 	harness.WriteFile(t, s.MeshYAML, strings.Replace(string(meshYAML), "\nname: mesh\n", "\nname: mesh\nentrance: "+entranceIP+"\n", 1))
 	if _, err := s.Try("apply", "-f", s.MeshYAML); err == nil || !strings.Contains(err.Error(), "these nodes lack: direct.") {
-		t.Fatalf("the entrance beside an old site: %v", err)
+		t.Fatalf("apply an entrance while a site runs 0.3: got error %v, want a refusal that names the node direct", err)
 	}
 	s.isServedBy("direct", "direct")
 
 	legacy.ends(syscall.SIGTERM)
 	legacy.program = ""
 	legacy.starts()
-	harness.Eventually(t, harness.DoneWithin, "the entrance is on", func() error {
+	harness.Eventually(t, harness.DoneWithin, "the mesh accepts the entrance setting", func() error {
 		_, err := s.Try("apply", "-f", s.MeshYAML, "--wait")
 		return err
 	})
@@ -107,7 +107,7 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 				"region: plant, entrance: "+way.entrance+", join: {key: {file: "+key+".key}}")
 		}
 		refused := start(way.name+"-refused", "inner")
-		harness.Eventually(t, harness.DoneWithin, "--cidr sees the outer address", func() error {
+		harness.Eventually(t, harness.DoneWithin, "the join is refused because --cidr does not match the NAT's outer address", func() error {
 			return harness.Contains(refused.out.String(), "source_cidrs: "+outerAddress+" is in none of")
 		})
 		refused.ends(syscall.SIGKILL)
@@ -125,19 +125,19 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	joins := s.Run("audit", "query", "--kind", "join", "--limit", "0", "-o", "json")
 	for _, name := range []string{"natted", "proxied"} {
 		if !hasLineWith(joins, `"name":"`+name+`"`, `"source":"`+outerAddress+`"`) {
-			t.Errorf("no record says that %s has joined from %s:\n%s", name, outerAddress, joins)
+			t.Errorf("the audit log has no record that %s joined from %s:\n%s", name, outerAddress, joins)
 		}
 	}
 
 	if out := s.natted.on(nil, "nft list table ip t"); strings.Contains(out, "packets 0 ") {
-		t.Errorf("the load balancer has not used both proxies:\n%s", out)
+		t.Errorf("a load balancer rule matched 0 packets, want both proxies used:\n%s", out)
 	}
 
 	harness.Eventually(t, harness.DoneWithin, "Squid has logged its tunnels", func() error {
 		log, _ := os.ReadFile(squidLog)
 		for line := range strings.Lines(string(log)) {
 			if !strings.Contains(line, " CONNECT "+entranceName+":443 ") && strings.HasSuffix(line, "\n") {
-				t.Fatalf("Squid got more than connections to the entrance: %s", line)
+				t.Fatalf("Squid logged a request other than CONNECT to the tunnel endpoint: %s", line)
 			}
 		}
 		return harness.Contains(string(log), "TCP_TUNNEL/200")
@@ -242,7 +242,7 @@ func (s *sitesStory) startSite(p *plantProxy, fields string) *plantProxy {
 	s.t.Cleanup(func() {
 		p.ends(syscall.SIGKILL)
 		if harness.Healthy(s.t, p.out.String()); s.t.Failed() {
-			s.t.Logf("the last of what %s printed:\n%s", p.name, harness.Tail(p.out.String(), 30))
+			s.t.Logf("last output of %s:\n%s", p.name, harness.Tail(p.out.String(), 30))
 		}
 	})
 	return p

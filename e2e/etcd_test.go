@@ -49,14 +49,14 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	isWhole := func(engine string) {
 		t.Helper()
 		if out := m.Run("status"); !strings.Contains(out, engine) {
-			t.Errorf("status does not say %q:\n%s", engine, out)
+			t.Errorf("status output does not contain %q:\n%s", engine, out)
 		}
 		for _, r := range m.Regions {
 			ana.IsServed(m.In(r.Name))
 			bob.Asks(m.In(r.Name), m.Hosts.Echo, "/hello", http.StatusUnauthorized)
 		}
 		if out := m.Run("get", "sessions"); !strings.Contains(out, ana.Username) {
-			t.Errorf("the new engine does not know that ana is signed in:\n%s", out)
+			t.Errorf("after the migration, get sessions does not list ana's session:\n%s", out)
 		}
 		writes.check(t)
 	}
@@ -117,7 +117,8 @@ func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 	out, err := m.Try("revoke", "user", mallory.Username, "--block", "--timeout", "2s")
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) || exit.ExitCode() != 4 || !strings.Contains(out, mallory.Subject+" is refused now") {
-		t.Fatalf("want exit status 4, and that the user is refused: %v\n%s", err, out)
+		t.Fatalf("revoke user while etcd is full: got error %v, want exit status 4 and a message that the user is refused now:\n%s",
+			err, out)
 	}
 	t.Log(out)
 	for _, r := range m.Regions {
@@ -196,7 +197,7 @@ func (w *writer) always(t testing.TB) (stop func()) {
 func (w *writer) writesMore(t testing.TB) {
 	t.Helper()
 	before := w.count()
-	harness.Eventually(t, harness.LoadWithin, "administrators write", func() error {
+	harness.Eventually(t, harness.LoadWithin, "20 more writes are acknowledged", func() error {
 		if n := w.count() - before; n < 20 {
 			return fmt.Errorf("%d writes, want 20", n)
 		}
@@ -235,7 +236,7 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 			_ = cmd.Process.Kill() // the test may have killed this member already
 			_ = cmd.Wait()
 			if t.Failed() {
-				t.Logf("the last of what %s printed:\n%s", name, harness.Tail(out.String(), 20))
+				t.Logf("last output of %s:\n%s", name, harness.Tail(out.String(), 20))
 			}
 		})
 	}

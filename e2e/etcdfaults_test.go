@@ -65,7 +65,7 @@ func TestMeshSurvivesEtcdFaults(t *testing.T) {
 	etcd.ctl(1, "del", "--prefix", "/iapmesh/")
 	says("etcd has no mesh", "status", "--timeout", "2s")
 	if out := says("runbooks/etcd.md", "status", "--timeout", "2s"); strings.Contains(out, "lost-quorum.md") {
-		t.Errorf("status recommends a runbook for Raft:\n%s", out)
+		t.Errorf("status recommends lost-quorum.md, which is for Raft; want only the etcd runbook:\n%s", out)
 	}
 	onlyAnaIsServed()
 
@@ -76,7 +76,7 @@ func TestMeshSurvivesEtcdFaults(t *testing.T) {
 		return errors.Join(err, harness.Contains(out, bob.Subject))
 	})
 	if out := m.Run("get", "lost-changes"); strings.Contains(out, "not in force") {
-		t.Errorf("a revocation was not recovered:\n%s", out)
+		t.Errorf("get lost-changes lists a revocation as not in force, want all of them recovered:\n%s", out)
 	}
 
 	m.Run("revoke", "user", "dev/last", "--wait") // afterwards, every node follows the restored etcd
@@ -177,7 +177,7 @@ func (c *etcdCluster) start() {
 			_ = cmd.Process.Kill()
 			_ = cmd.Wait() // the error only reports the kill signal
 			if c.t.Failed() {
-				c.t.Logf("the last of what %s printed:\n%s", member.name, harness.Tail(out.String(), 20))
+				c.t.Logf("last output of %s:\n%s", member.name, harness.Tail(out.String(), 20))
 			}
 		})
 		c.t.Cleanup(member.kill)

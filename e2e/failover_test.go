@@ -59,7 +59,8 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 					case err == nil && a.Status == http.StatusOK:
 					case ctx.Err() != nil, r.Name == leader.Name && killed.Load():
 					default:
-						t.Errorf("%s asks in %s: status %d, error %v: %.300s", p.Username, r.Name, a.Status, err, a.Body)
+						t.Errorf("request by %s in %s: status = %d, error %v; want 200: %.300s",
+							p.Username, r.Name, a.Status, err, a.Body)
 					}
 				})
 			})
@@ -79,7 +80,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 			asked[i] = p.Answered()
 		}
 		written := writes.count()
-		harness.Eventually(t, harness.LoadWithin, "users browse and administrators write", func() error {
+		harness.Eventually(t, harness.LoadWithin, "enough requests and writes have completed", func() error {
 			for i, p := range who {
 				if n := p.Answered() - asked[i]; n < requests {
 					return fmt.Errorf("%s was answered %d times, want %d", p.Username, n, requests)
@@ -94,7 +95,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 
 	underLoad(users, 30, 40)
 	// On a busy machine, another node may have been elected in the meantime, so transfer leadership back.
-	harness.Eventually(t, leadWithin, "the same node leads", func() error {
+	harness.Eventually(t, leadWithin, "the original leader leads again", func() error {
 		_, err := m.Try("control", "transfer", leader.Name+"-1")
 		return err
 	})
@@ -134,7 +135,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 		}
 		return nil
 	})
-	t.Logf("the killed node, started again, is live and has caught up after %.1f s", time.Since(again).Seconds())
+	t.Logf("the restarted node was live and had caught up after %.1f s", time.Since(again).Seconds())
 
 	writes.check(t)
 	answered := 0
@@ -266,7 +267,7 @@ func (w *writer) firstAfter(at time.Time) time.Time {
 func (w *writer) check(t *testing.T) {
 	t.Helper()
 	for _, err := range w.odd {
-		t.Errorf("a write was refused: %v", err)
+		t.Errorf("a write failed with an error unrelated to leadership: %v", err)
 	}
 
 	have := map[string]bool{}
@@ -294,8 +295,8 @@ func (w *writer) check(t *testing.T) {
 	all := append(slices.Clone(w.revoked), w.applied...)
 	for _, name := range all {
 		if !have[name] {
-			t.Errorf("%s was acknowledged and is lost", name)
+			t.Errorf("the write of %s was acknowledged, but is missing from the mesh", name)
 		}
 	}
-	t.Logf("%d writes were acknowledged, and all are there", len(all))
+	t.Logf("all %d acknowledged writes exist", len(all))
 }

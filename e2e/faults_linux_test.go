@@ -229,7 +229,7 @@ func (tr *traffic) refusesAlone(time.Duration) {
 	there.Start = w.network.Host("spare").Start
 	if _, err := there.Try("revoke", "user", "dev/"+u.name, "--block", "--address",
 		proxy.host.Address().String()+":7443"); err == nil || !strings.Contains(err.Error(), "exit status 4") {
-		w.T.Errorf("a block without a leader: %v, want exit status 4", err)
+		w.T.Errorf("revoke user --block without a leader: got error %v, want exit status 4", err)
 	}
 
 	for _, s := range []*server{proxy, control} {
@@ -242,7 +242,7 @@ func (tr *traffic) refusesAlone(time.Duration) {
 			return err
 		})
 		if status, err := tr.opens(w.T.Context(), served, "/always"); err != nil || status != http.StatusOK {
-			w.T.Errorf("%s answers another user with status %d, %v", s.name, status, err)
+			w.T.Errorf("%s: request by a user who is not blocked: status = %d, error %v; want 200", s.name, status, err)
 		}
 	}
 
@@ -392,7 +392,7 @@ func (tr *traffic) copies(long time.Duration, s *server) {
 	}()
 
 	lasts(long)
-	harness.Eventually(w.T, harness.DoneWithin, "one of the two does not call itself ready", func() error {
+	harness.Eventually(w.T, harness.DoneWithin, "the node or its clone reports that it is not ready", func() error {
 		if first, other := s.readyz(), second.readyz(); first == nil && other == nil {
 			return fmt.Errorf("both are ready")
 		}
@@ -424,7 +424,7 @@ func (tr *traffic) fills(long time.Duration, s *server) {
 	_ = exec.Command("dd", "if=/dev/zero", "of="+filler, "bs=4k").Run() // ends when the disk is full
 	lasts(long)
 	if err := os.Remove(filler); err != nil {
-		w.T.Error(err)
+		w.T.Errorf("remove the filler file: %v", err)
 	}
 
 	select { // A node may exit when it can no longer write. Restart it, as a supervisor would.

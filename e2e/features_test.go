@@ -72,7 +72,7 @@ func neverServes(n *harness.MixedNode, u harness.Member) {
 	harness.Eventually(t, harness.ReadyWithin, n.Name+" knows of its quarantine", func() error {
 		ready := n.Readyz()
 		if _, err := u.Asks(c, http.MethodGet, "/", http.StatusOK); err == nil {
-			t.Fatalf("%s serves %s", n.Name, u.Email)
+			t.Fatalf("%s served %s, want every request refused", n.Name, u.Email)
 		}
 		if ready == nil || !strings.Contains(ready.Error(), "this node is quarantined") {
 			return fmt.Errorf("/readyz: %w", ready)
@@ -94,14 +94,14 @@ func TestFeatureGate(t *testing.T) {
 		return m.Write(field+".yaml", m.Route("app", "/", "")+field+": true\ndeny: [{users: ["+ana.Subject+"]}]\n")
 	}
 
-	t.Log("a node that cannot read a change does not count, and serves nobody")
+	t.Log("a change is not reported as in force on a node that cannot parse it, and that node serves nobody")
 	proxy.Restart(harness.Binary(t))
 	harness.Says(admin, true, `in force on 3 of 4 nodes; waiting for px-us (the newest configuration is not in force: `+
 		`Route/app: json: unknown field "forgotten"`, "apply", "-f", denyWith("forgotten"), "--wait", "--wait-timeout=2s")
 	proxy.Answers(ana, "/", http.StatusServiceUnavailable)
 	admin.Run("apply", "-f", m.Write("plain.yaml", m.Route("app", "/", "")), "--wait")
 
-	t.Log("a feature waits for a node of the release")
+	t.Log("a new feature is refused while a node runs the released version")
 	proxy.Restart(old)
 	m.IsHealthy()
 	change := denyWith("require_device")
@@ -110,7 +110,7 @@ func TestFeatureGate(t *testing.T) {
 	harness.Says(admin, false, "nodes can go back to", "status")
 	proxy.Answers(ana, "/", http.StatusOK)
 
-	t.Log("one flag quarantines it")
+	t.Log("--quarantine-outdated quarantines the outdated node")
 	control.Stop()
 	harness.Says(admin, false, "update", "apply", "-f", change, "--quarantine-outdated")
 	harness.Says(admin, false, "node px-us is quarantined and lacks feature posture", "status")
@@ -123,19 +123,19 @@ func TestFeatureGate(t *testing.T) {
 	})
 	neverServes(proxy, ana)
 
-	t.Log("a node that was away returns with the release")
+	t.Log("a node that was stopped and returns with the released version is quarantined")
 	control.Start(old)
 	neverServes(control, ana)
 	harness.Says(admin, false, "node ctl-ap is quarantined and lacks feature posture", "status")
 
-	t.Log("the release cannot join")
+	t.Log("a new node with the released version cannot join")
 	address := nodetest.Addresses(t)
 	harness.Says(m.By(old), true, "the mesh uses feature posture, which this node lacks", "run", "--config",
 		m.Write("late.yaml", fmt.Sprintf("name: late\nregion: eu\nroles: [aggregator]\ndata_dir: %s\n"+
 			"listen: {mesh: '%s', gossip: '%s', ops: '%s'}\njoin: {addresses: ['%s'], key: {file: %s}}\n",
 			t.TempDir(), address(), address(), address(), m.Nodes[0].API, filepath.Join(m.Dir, "bootstrap.key"))))
 
-	t.Log("after its upgrade, a node is released and decides by the change")
+	t.Log("after its upgrade, a node leaves quarantine and enforces the change")
 	proxy.Stop()
 	proxy.Start(next)
 	const release = "quarantine node px-us --undo --reason upgraded"
@@ -147,7 +147,7 @@ func TestFeatureGate(t *testing.T) {
 
 	checkOlderCLI(t, m, next, ana)
 
-	t.Log("older programs do not start on its data")
+	t.Log("older binaries refuse to start on the upgraded node's data directory")
 	proxy.Stop()
 	harness.Says(m.By(old), true, proxy.Data, "run", "--config", proxy.Config)
 	harness.Says(m.By(harness.Binary(t)), true, "its mesh uses feature posture, which this program lacks", "run", "--config", proxy.Config)

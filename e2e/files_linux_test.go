@@ -75,16 +75,17 @@ func TestLargeFiles(t *testing.T) {
 			took := peakMemory(t, in.PID) - before
 			t.Logf("%.0f MB/s up, %.0f MB/s down, %d MB of memory", up, down, took>>20)
 			if took > forLargeFile {
-				t.Error("this is too much memory")
+				t.Errorf("peak memory grew by %v bytes for a large file, want at most %v", took, forLargeFile)
 			}
 
 			const n = 20
 			before = resetPeak(t, in.PID)
 			s.waits(c, at, n)
 			took = peakMemory(t, in.PID) - before
-			t.Logf("%d files that wait: %d MB of memory", 2*n, took>>20)
+			t.Logf("%d stalled transfers: %d MB of memory", 2*n, took>>20)
 			if took > forLargeFile+2*n*forSlowFile {
-				t.Error("this is too much memory")
+				t.Errorf("peak memory grew by %v bytes with stalled transfers, want at most %v plus %v per transfer",
+					took, forLargeFile, forSlowFile)
 			}
 		})
 	}
@@ -200,7 +201,7 @@ func (s *fileStory) passes(c *http.Client, url string, size int) (up, down float
 	speed := func(pass func() string) float64 {
 		began := time.Now()
 		if got := pass(); got != want {
-			s.t.Fatalf("a file arrives with %s, want %s", got, want)
+			s.t.Fatalf("transferred file has %s, want %s", got, want)
 		}
 		return float64(size) / 1e6 / time.Since(began).Seconds()
 	}
@@ -220,12 +221,12 @@ func (s *fileStory) waits(c *http.Client, url string, n int) {
 	for range n {
 		all.Go(func() {
 			if got := s.gets(c, url, size, s.goOn); got != want {
-				s.t.Errorf("a slow user gets %s, want %s", got, want)
+				s.t.Errorf("slow download has %s, want %s", got, want)
 			}
 		})
 		all.Go(func() {
 			if got := s.sends(c, url+"?wait=1", size); got != want {
-				s.t.Errorf("a slow application gets %s, want %s", got, want)
+				s.t.Errorf("upload to a slow application has %s, want %s", got, want)
 			}
 		})
 	}
@@ -233,7 +234,7 @@ func (s *fileStory) waits(c *http.Client, url string, n int) {
 	defer close(s.goOn)
 
 	last, still := int64(0), 0
-	harness.Eventually(s.t, harness.DoneWithin, "nothing moves", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "all transfers have stalled", func() error {
 		if now := s.moved.Load(); now != last {
 			last, still = now, 0
 		} else if still++; still == 20 {

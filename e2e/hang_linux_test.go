@@ -123,7 +123,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 
 	lasts(long - time.Since(began))
 	if !replaced && !s.runs() {
-		t.Errorf("%s has ended, and can no longer say why its users fail", s.name)
+		t.Errorf("%s has exited, want it to keep running so that it can report why requests fail", s.name)
 	}
 }
 
@@ -135,7 +135,7 @@ func (tr *traffic) crawls(long time.Duration, s *server) {
 	defer delaySyncs(t, s.cmd.Process.Pid, 7*time.Second)()
 	lasts(long)
 	if !s.runs() {
-		t.Errorf("a slow disk has ended %s", s.name)
+		t.Errorf("%s exited because of a slow disk, want it to keep running", s.name)
 	}
 }
 

@@ -235,7 +235,7 @@ func (w *wideCluster) found() {
 		w.T.Fatal(err)
 	}
 	if err := init.Wait(); err != nil {
-		w.T.Fatalf("init: %v\n%s", err, out)
+		w.T.Fatalf("iapmesh init failed: %v\n%s", err, out)
 	}
 
 	for _, s := range w.servers {
@@ -324,10 +324,10 @@ func (s *server) endsWithTheTest() {
 		s.stop()
 		harness.Healthy(s.cluster.T, s.out.String())
 		if s.cluster.T.Failed() {
-			s.cluster.T.Logf("the last of what %s printed:\n%s", s.name, harness.Tail(s.out.String(), 30))
+			s.cluster.T.Logf("last output of %s:\n%s", s.name, harness.Tail(s.out.String(), 30))
 			if err := os.WriteFile(filepath.Join(s.cluster.T.ArtifactDir(), s.name+".log"), []byte(s.out.String()),
 				0o600); err != nil {
-				s.cluster.T.Error(err)
+				s.cluster.T.Errorf("save the node's log: %v", err)
 			}
 		}
 	})
@@ -374,7 +374,7 @@ func (s *server) end(by syscall.Signal) {
 	select {
 	case <-s.ended:
 	case <-time.After(harness.EndWithin):
-		s.cluster.T.Errorf("%s does not end", s.name)
+		s.cluster.T.Errorf("%s did not exit in time after it was signaled", s.name)
 		_ = s.cmd.Process.Kill()
 		<-s.ended
 	}
@@ -453,7 +453,7 @@ func (w *wideCluster) isHealthy() {
 func (w *wideCluster) leads() *server {
 	w.T.Helper()
 	var name string
-	harness.Eventually(w.T, leadWithin, "a node leads", func() error {
+	harness.Eventually(w.T, leadWithin, "the mesh has a leader", func() error {
 		status, err := w.Status()
 		if err != nil {
 			return err

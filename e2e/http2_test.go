@@ -67,7 +67,7 @@ func TestHTTP2Conformance(t *testing.T) {
 		}
 		// Retry with a longer timeout, because this machine may have been too slow.
 		if len(h2spec(t, program, in.Proxy, "--timeout=20", id)) > 0 {
-			t.Errorf("the node fails %s", failed)
+			t.Errorf("the node fails the h2spec case %s, which is not a documented failure of Go's server", failed)
 		}
 	}
 }
@@ -96,7 +96,7 @@ func h2spec(t *testing.T, program, address string, args ...string) (failed []str
 
 	text, readErr := os.ReadFile(file)
 	if readErr != nil || xml.Unmarshal(text, &report) != nil {
-		t.Errorf("h2spec: %v, %v: %s", err, readErr, out)
+		t.Errorf("h2spec produced no readable report (run error %v, read error %v): %s", err, readErr, out)
 		return nil
 	}
 
@@ -111,7 +111,7 @@ func h2spec(t *testing.T, program, address string, args ...string) (failed []str
 	}
 	t.Logf("port %s: %d of %d cases pass", port, tried-len(failed), tried)
 	if tried == 0 {
-		t.Errorf("h2spec tried nothing: %s", out)
+		t.Errorf("h2spec ran no cases: %s", out)
 	}
 	return failed
 }

@@ -140,23 +140,24 @@ func TestIngressInterop(t *testing.T) {
 			})
 
 			if a := ana.SignsIn(in, m.Hosts.Echo); a.Status != http.StatusOK || a.URL != in.URL(m.Hosts.Echo, "/") {
-				t.Fatalf("arrived at %s: %d %s", a.URL, a.Status, a.Body)
+				t.Fatalf("sign-in ended at %s with status %d, want the application's root and 200: %s", a.URL, a.Status, a.Body)
 			}
 			long := longAddress("/hello?q=")
 			if a := m.Person("ana").SignsInAt(in.URL(m.Hosts.Echo, long)); a.URL != in.URL(m.Hosts.Echo, long) {
-				t.Errorf("a long address: arrived at %.80s: %d %.200s", a.URL, a.Status, a.Body)
+				t.Errorf("sign-in with a long URL ended at %.80s with status %d, want the original URL: %.200s",
+					a.URL, a.Status, a.Body)
 			}
 			if e := ana.IsServed(in); tc.name == "haproxy" && e.ServedBy == "" {
-				t.Error("only there, the application is told all that it is told by a node")
+				t.Error("ServedBy is empty behind HAProxy, want it set: HAProxy is the only ingress that passes on everything a node would send")
 			}
 
 			_, h := sendsRequest(ana, in, http.MethodGet, "", "/hello", nil, http.Header{})
 			if tc.name == "nginx" && !slices.Contains(h["Cache-Control"], "private") {
-				t.Errorf("the response is not private: %q", h["Cache-Control"])
+				t.Errorf("Cache-Control of an allowed response = %q, want private", h["Cache-Control"])
 			}
 			_, h = sendsRequest(m.Person("bob"), in, http.MethodGet, "", "/hello", nil, http.Header{})
 			if tc.name == "nginx" && h.Get("Cache-Control") != "no-store" {
-				t.Errorf("a cache may store the refusal of a stranger: %q", h["Cache-Control"])
+				t.Errorf("Cache-Control of the refusal of an anonymous user = %q, want no-store", h["Cache-Control"])
 			}
 
 			ana.OpensWebSocket(in)
@@ -198,7 +199,8 @@ func TestIngressInterop(t *testing.T) {
 		if name == "haproxy-debian" { // HAProxy also checks with the third node, which is still running.
 			ana.IsServed(in)
 		} else if a, err := ana.Tries(in, m.Hosts.Echo, "/hello"); err != nil || a.Status < http.StatusInternalServerError {
-			t.Errorf("%s has no node that answers: %d %s, %v", name, a.Status, a.Body, err)
+			t.Errorf("%s with all its nodes killed: status = %d, body %s, error %v; want a 5xx status",
+				name, a.Status, a.Body, err)
 		}
 	}
 }
@@ -230,14 +232,15 @@ func isRenewed(p *harness.Person, in harness.Region) {
 	p.T.Helper()
 	c, ok := p.Browser.Cookie(in.URL(p.Mesh.Hosts.Echo, "/"), "__Host-iapmesh_renewal")
 	if !ok {
-		p.T.Fatalf("%s has no cookie that renews the session", p.Username)
+		p.T.Fatalf("%s has no renewal cookie after sign-in", p.Username)
 	}
 
 	other := p.Mesh.Person("ana") // another browser
 	a, h := sendsRequest(other, in, http.MethodGet, "", "/hello", nil, http.Header{"Cookie": {c.Name + "=" + c.Value}})
 	if got := h["Set-Cookie"]; a.Status != http.StatusOK || len(got) != 1 ||
 		!strings.HasPrefix(got[0], "__Host-iapmesh_session=") {
-		p.T.Errorf("without a session, but with %s: %d, cookies %q", c.Name, a.Status, got)
+		p.T.Errorf("request with only %s: status = %d, Set-Cookie = %q; want 200 and one session cookie",
+			c.Name, a.Status, got)
 	}
 }
 
@@ -249,7 +252,8 @@ func hasATokenForPrograms(p *harness.Person, in harness.Region) {
 	a, h := sendsRequest(program, in, http.MethodGet, "", "/hello", nil, http.Header{"User-Agent": {"git/2.39.5"}})
 	if got := strings.Join(h["Www-Authenticate"], ", "); a.Status != http.StatusUnauthorized ||
 		!strings.HasPrefix(got, `Basic realm="iapmesh"`) {
-		p.T.Errorf("git is not asked for a password: %d, %q", a.Status, got)
+		p.T.Errorf("anonymous git request: status = %d, WWW-Authenticate = %q; want 401 and a Basic challenge",
+			a.Status, got)
 	}
 
 	c, _ := p.Browser.Cookie(in.URL(p.Mesh.Hosts.Echo, "/"), "__Host-iapmesh_session")
@@ -258,7 +262,8 @@ func hasATokenForPrograms(p *harness.Person, in harness.Region) {
 	var e app.Echo
 	if err := json.Unmarshal(a.Body, &e); err != nil || !e.Verified || e.Headers.Get("Authorization") != "Basic YTpi" ||
 		len(e.Headers["Proxy-Authorization"]) > 0 {
-		p.T.Errorf("with a token in Proxy-Authorization: %d %s, %v", a.Status, a.Body, err)
+		p.T.Errorf("token in Proxy-Authorization: status %d, body %s, error %v; want a verified request that keeps Authorization and drops Proxy-Authorization",
+			a.Status, a.Body, err)
 	}
 }
 
@@ -273,17 +278,19 @@ func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
 	})
 	var e app.Echo
 	if err := json.Unmarshal(a.Body, &e); err != nil || a.Status != http.StatusOK {
-		p.T.Fatalf("a form with forged headers: %d %s, %v", a.Status, a.Body, err)
+		p.T.Fatalf("POST with forged headers: status = %d, body %s, error %v; want 200", a.Status, a.Body, err)
 	}
 	for name, values := range e.Headers {
 		if strings.Contains(name, "_") && values[0] != "" {
-			p.T.Errorf("the application got %s: %q, which it may read with dashes", name, values)
+			p.T.Errorf("the application received the header %s: %q, want it dropped because underscores may be read as dashes",
+				name, values)
 		}
 	}
 	if !e.Verified || e.Claims.Email != p.Username || e.BodyBytes != 300_000 || len(e.Headers[app.AssertionHeader]) != 1 ||
 		len(e.Headers["Proxy-Authorization"])+len(e.Headers["Upgrade"]) > 0 ||
 		e.Headers.Get("Cookie") != "a=1" || e.Headers.Get("Authorization") != "Basic YTpi" {
-		p.T.Errorf("the application saw %+v", e)
+		p.T.Errorf("the application received %+v, want the user's single verified assertion, the full body, the original Cookie and Authorization, and no Proxy-Authorization or Upgrade",
+			e)
 	}
 
 	// After an upgrade to h2c, the application would receive requests that were never authorized.
@@ -292,13 +299,15 @@ func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
 	e = app.Echo{}
 	if err := json.Unmarshal(a.Body, &e); a.Status == http.StatusOK && (err != nil || len(e.Headers["Upgrade"]) > 0) ||
 		a.Status == http.StatusSwitchingProtocols {
-		p.T.Errorf("the application was asked for another protocol: %d %+v", a.Status, e)
+		p.T.Errorf("h2c upgrade: status = %d, the application received %+v; want the Upgrade header not forwarded",
+			a.Status, e)
 	}
 
 	a, _ = sendsRequest(p, in, http.MethodGet, "", "/hello", nil, http.Header{"Connection": {"X-Iapmesh-Jwt-Assertion"}})
 	e = app.Echo{}
 	if err := json.Unmarshal(a.Body, &e); err != nil || len(e.Headers["X-Iapmesh-Jwt-Assertion"]) != 1 {
-		p.T.Errorf("the user has named the assertion away: %d %s", a.Status, a.Body)
+		p.T.Errorf("Connection header that names the assertion: status %d, body %s; want the assertion still delivered",
+			a.Status, a.Body)
 	}
 
 	for _, n := range []int{50, 64, 75, 95} { // The node's response to the ingress lists each of these headers.
@@ -307,17 +316,17 @@ func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
 			many.Set(fmt.Sprintf("X-Iapmesh-%d", i), "x")
 		}
 		if a, _ := sendsRequest(p, in, http.MethodGet, "", "/private/x", nil, many); a.Status < http.StatusBadRequest {
-			p.T.Errorf("with %d headers: %d %s", n, a.Status, a.Body)
+			p.T.Errorf("/private/x with %d forged X-Iapmesh headers: status = %d, want a refusal: %s", n, a.Status, a.Body)
 		}
 		if a, _ := sendsRequest(p, in, http.MethodGet, "", "/hello", nil, many); n < 64 && a.Status != http.StatusOK {
-			p.T.Errorf("with %d headers: %d %s", n, a.Status, a.Body)
+			p.T.Errorf("/hello with %d forged X-Iapmesh headers: status = %d, want 200: %s", n, a.Status, a.Body)
 		}
 	}
 
 	for _, path := range []string{"//private/x", "/x/../private/x", "/./private/x", "/%70rivate/x", "/private%2fx",
 		"/%2fprivate/x", "/private;a/x", "/PRIVATE/x", "/.iapmesh/../private/x", "/.iapmesh/%2e%2e/private/x"} {
 		if a, _ := sendsRequest(p, in, http.MethodGet, "", path, nil, http.Header{}); a.Status < http.StatusBadRequest {
-			p.T.Errorf("%s: %d %s", path, a.Status, a.Body)
+			p.T.Errorf("GET %s: status = %d, want a refusal: %s", path, a.Status, a.Body)
 		}
 	}
 
@@ -327,14 +336,15 @@ func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
 		"X-Original-Url": {"https://" + p.Mesh.Hosts.Echo + "/"}, "X-Original-Method": {"GET"},
 		"X-Forwarded-Uri": {"/"}, "X-Forwarded-Method": {"GET"},
 	}); a.Status != http.StatusBadRequest && a.Status != http.StatusForbidden {
-		p.T.Errorf("with a forged address: %d %s", a.Status, a.Body)
+		p.T.Errorf("/private/x with a forged original URL: status = %d, want 400 or 403: %s", a.Status, a.Body)
 	}
 
 	// Naming a public host that the ingress does not serve must not bypass the rules either.
 	_, port, _ := net.SplitHostPort(in.Proxy)
 	if a, _ := sendsRequest(p, in, http.MethodGet, "open.localhost:"+port, "/private/x", nil, nil); a.Status == http.StatusOK &&
 		len(a.Body) > 0 {
-		p.T.Errorf("as another host: %d %s", a.Status, a.Body)
+		p.T.Errorf("/private/x with the Host of a public route: status = %d, body %s; want no content from the application",
+			a.Status, a.Body)
 	}
 }
 
@@ -352,7 +362,7 @@ func ingressForwardsEcho(m *harness.DevMesh) string {
 	found := upstreams.FindString(string(text))
 	application := regexp.MustCompile(`http://([^, ]+), region: eu-west`).FindStringSubmatch(found)
 	if application == nil {
-		m.T.Fatalf("no upstream of echo in\n%s", text)
+		m.T.Fatalf("found no eu-west upstream of the echo route in:\n%s", text)
 	}
 
 	changed := strings.NewReplacer(found, "deny: [{anyone: true, paths: [/private/]}, {anyone: true, ips: [192.0.2.1/32]}]\n",
@@ -406,7 +416,7 @@ func examples(t *testing.T, guide, name string) []string {
 		}
 	}
 	if len(found) == 0 {
-		t.Fatalf("no example for %s", name)
+		t.Fatalf("the guide has no example for %s", name)
 	}
 	return found
 }
@@ -430,6 +440,6 @@ func reachesTCP(p *harness.Person, in harness.Region, application string) {
 		p.T.Fatal(err)
 	}
 	if _, got, err := c.Read(ctx); !strings.HasPrefix(string(got), "HTTP/1.") {
-		p.T.Errorf("%s answers %q, %v", application, got, err)
+		p.T.Errorf("response from %s through the tunnel = %q, error %v; want an HTTP response", application, got, err)
 	}
 }

@@ -54,7 +54,7 @@ func TestInstallableApps(t *testing.T) {
 	a.signsInAtProvider()
 	a.reads("Notes: API 200")
 	if manifest := a.manifest(); manifest != "" {
-		t.Errorf("the browser got the manifest: %s", manifest)
+		t.Errorf("the browser fetched the manifest although no rule makes it public, want it refused: %s", manifest)
 	}
 	a.installsWorker()
 	a.forgetsCookies(true)
@@ -77,20 +77,20 @@ func TestInstallableApps(t *testing.T) {
 	a.applies(route)
 	a.visits(home)
 	if manifest := a.manifest(); !strings.Contains(manifest, `"name": "Notes"`) {
-		t.Errorf("the browser got the manifest %q", manifest)
+		t.Errorf("manifest = %q, want the Notes manifest", manifest)
 	}
 	statuses := a.script(`Promise.all(["/icons/app.svg", "/", "/api", "/sw.js", "/manifest.webmanifest/x"].map(
 		path => fetch(path, {credentials: "omit"}).then(r => r.status))).then(String)`)
 	if statuses != "200,401,401,401,401" {
-		t.Errorf("without cookies, the browser gets %s", statuses)
+		t.Errorf("statuses without cookies = %s, want 200,401,401,401,401 (only the icon is public)", statuses)
 	}
 
-	t.Log("the mesh wraps the worker")
+	t.Log("the mesh wraps the application's service worker with the sign-in code")
 	a.applies(route, wrapper)
 	a.updatesWorker()
 	a.signsInAgain()
 
-	t.Log("the worker has the code itself")
+	t.Log("the application's service worker contains the sign-in code itself")
 	edited.Store(true)
 	a.applies(route)
 	a.updatesWorker()
@@ -141,7 +141,7 @@ func (a *webApp) signsInAgain() {
 	a.reads("Notes: API 200")
 	got := a.script(`location.href + " " + Boolean(navigator.serviceWorker.controller)`)
 	if want := link + " true"; got != want {
-		a.t.Errorf("the address, and whether the worker serves it: %s, want %s", got, want)
+		a.t.Errorf("URL after sign-in, and whether the service worker controls the page = %s, want %s", got, want)
 	}
 }
 

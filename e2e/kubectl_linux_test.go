@@ -141,7 +141,7 @@ func TestKubectlWithPods(t *testing.T) {
 	took := s.revokes(streams...)
 	t.Logf("the last of %d streams ended %s after the revocation was in force", len(streams), took)
 	if took > time.Second {
-		t.Errorf("a stream lasted %s longer than the session", took)
+		t.Errorf("a stream stayed open for %s after the revocation, want at most 1s", took)
 	}
 	s.isRecorded()
 }
@@ -261,7 +261,7 @@ func joinAll(t *testing.T, l net.Listener, dial func() (net.Conn, error)) {
 func (s *kubectlStory) prints(user *harness.KubeCluster, script, want string) {
 	s.t.Helper()
 	if got := user.Does(script); got != want {
-		s.t.Errorf("%s: %q, want %q", script, got, want)
+		s.t.Errorf("output of %s = %q, want %q", script, got, want)
 	}
 }
 
@@ -271,10 +271,11 @@ func (s *kubectlStory) isRefused(user *harness.KubeCluster, args, why string) st
 	out, err := user.Try("exec 2>&1; kubectl " + args)
 	found := regexp.MustCompile(`iapmesh: .*` + why + `.* Request ([0-9a-f]{32})`).FindStringSubmatch(out)
 	if err == nil || found == nil {
-		s.t.Fatalf("kubectl %s: want a refusal with %q, got %v: %s", args, why, err == nil, out)
+		s.t.Fatalf("kubectl %s: want a refusal that matches %q, got success = %v and output: %s",
+			args, why, err == nil, out)
 	}
 	if strings.Contains(out, ": unknown") {
-		s.t.Errorf("kubectl %s does not understand the refusal: %s", args, out)
+		s.t.Errorf("kubectl %s reports the refusal as an unknown error, want it understood: %s", args, out)
 	}
 	return found[1]
 }
@@ -329,7 +330,7 @@ func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Durati
 	s.t.Helper()
 	for i, ended := range streams {
 		if len(ended) > 0 {
-			s.t.Fatalf("stream %d has ended too early", i)
+			s.t.Fatalf("stream %d ended before the revocation, want it still open", i)
 		}
 	}
 
@@ -340,7 +341,7 @@ func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Durati
 		case at := <-ended:
 			longest = max(longest, at.Sub(revoked))
 		case <-time.After(harness.EndWithin):
-			s.t.Fatalf("stream %d outlasts the revocation", i)
+			s.t.Fatalf("stream %d is still open after the revocation, want it closed", i)
 		}
 	}
 
@@ -379,7 +380,7 @@ func (s *kubectlStory) isRecorded() {
 
 	harness.Says(&s.mesh.CommandLine, false, "in a terminal", "audit", "recording", id)
 	if cast := s.mesh.Run("audit", "recording", id); !regexp.MustCompile(`132x43|"width": ?132`).MatchString(cast) {
-		s.t.Errorf("the recording lacks the size of the terminal: %s", cast)
+		s.t.Errorf("the recording does not have the terminal size 132x43: %s", cast)
 	}
 	s.mesh.VerifiesAuditLog()
 }

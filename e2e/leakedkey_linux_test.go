@@ -43,7 +43,7 @@ func TestLeakedKeyStaysRevoked(t *testing.T) {
 	m.Run("key", "issue", "--name", "autoscaling", "--grant", "proxy", "--max-uses", "0",
 		"--key-out", "autoscaling.key")
 
-	t.Log("after the snapshot, a proxy of ours and a proxy of the thief join")
+	t.Log("after the snapshot, a legitimate proxy and an attacker's proxy join")
 	followsRunbook(m, "restore.md", "## Save a snapshot")
 	ours, stolen := addMixedProxy(t, m, "px-new", "autoscaling.key"), addMixedProxy(t, m, "px-1", leakedKeyFile)
 	serving = append(serving, ours)
@@ -90,7 +90,7 @@ func refusesLeakedKeys(t *testing.T, m *harness.MixedMesh, namePrefix string) {
 		n := addMixedProxy(t, m, fmt.Sprint(namePrefix, "-", i), file)
 		harness.Eventually(t, harness.ReadyWithin, "the key in "+file+" is refused", func() error {
 			if n.Readyz() == nil {
-				t.Fatalf("%s has joined with the key in %s", n.Name, file)
+				t.Fatalf("%s joined with the revoked key in %s, want it refused", n.Name, file)
 			}
 			return harness.Contains(n.Out.String(), "revoked")
 		})
@@ -125,7 +125,7 @@ func followsRunbook(m *harness.MixedMesh, name string, headings ...string) {
 			out, err := cmd.CombinedOutput()
 			m.T.Logf("%s%s", example[1], out)
 			if err != nil {
-				m.T.Fatalf("%s, %s: %v", name, heading, err)
+				m.T.Fatalf("a command in %s under %s failed: %v", name, heading, err)
 			}
 		}
 	}

@@ -102,18 +102,19 @@ func (w *wideCluster) places(u *user, o *order) {
 	client.Timeout = time.Minute
 	res, err := client.Do(r)
 	if err != nil {
-		w.T.Errorf("%s: %v", o.name, err)
+		w.T.Errorf("send the %s order: %v", o.name, err)
 		return
 	}
 	defer res.Body.Close()
 
 	if res.StatusCode != http.StatusSwitchingProtocols {
 		if echo, err := io.ReadAll(res.Body); err != nil || res.StatusCode != http.StatusOK || string(echo) != body {
-			w.T.Errorf("%s: status %d, %d of %d bytes, %v", o.name, res.StatusCode, len(echo), len(body), err)
+			w.T.Errorf("%s order: status = %d, echoed %d of %d bytes, error %v; want 200 and the whole body",
+				o.name, res.StatusCode, len(echo), len(body), err)
 		}
 	}
 	if n := o.arrivals.Load(); n != 1 {
-		w.T.Errorf("%s arrived %d times, want once", o.name, n)
+		w.T.Errorf("the %s order arrived %d times, want once", o.name, n)
 	}
 }
 

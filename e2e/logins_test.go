@@ -12,7 +12,7 @@ import (
 // fail.
 func doctorSays(m *harness.DevMesh, texts ...string) {
 	m.T.Helper()
-	harness.Eventually(m.T, harness.DoneWithin, "doctor has checked the logins", func() error {
+	harness.Eventually(m.T, harness.DoneWithin, "doctor's output contains the expected texts", func() error {
 		out, _ := m.Try("doctor", "-o", "wide") // doctor exits non-zero if it has a finding
 		var missing error
 		for _, text := range texts {
@@ -27,7 +27,7 @@ func doctorSays(m *harness.DevMesh, texts ...string) {
 func warnsOfLogin(m *harness.DevMesh, route, cause string) {
 	m.T.Helper()
 	warning := regexp.MustCompile(`cannot log in to upstream \S+ of route ` + route + `: .*`)
-	harness.Eventually(m.T, harness.DoneWithin, "status says whether the mesh can log in", func() error {
+	harness.Eventually(m.T, harness.DoneWithin, "status shows the expected login warning, or none", func() error {
 		out, err := m.Try("status", "-o", "json")
 		if got := warning.FindString(out); err == nil && ((got == "") != (cause == "") || !strings.Contains(got, cause)) {
 			err = errors.New("it says: " + got)

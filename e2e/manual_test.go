@@ -48,7 +48,7 @@ func TestManualSite(t *testing.T) {
 		b.visits(site.URL + page)
 		if others := b.script(`performance.getEntriesByType("resource").map(r => r.name)
 			.filter(name => !name.startsWith(location.origin + "/")).join(" ")`); others != "" {
-			t.Errorf("%s loads %s", page, others)
+			t.Errorf("%s loads resources from other origins, want none: %s", page, others)
 		}
 	}
 

@@ -15,7 +15,7 @@ func (s *databaseStory) masksPassword(u *databaseUser, script string) {
 
 	found := s.mesh.Run("audit", "query", "--kind", "event", "--route", "orders", "top-secret", "-o", "json")
 	if strings.Contains(found, "record") {
-		s.t.Errorf("a search finds the password: %s", found)
+		s.t.Errorf("an audit search for the password returned %s, want no records", found)
 	}
 
 	harness.Says(&s.mesh.CommandLine, false, "'top-secret'", "audit", "recording", id, "--text")

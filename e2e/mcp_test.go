@@ -76,13 +76,14 @@ func TestMCPInterop(t *testing.T) {
 				out, err := m.node(t, m.script("client.mjs"), c.client, c.revision, m.address(s.host), s.allowed, s.refused)
 				_, result, _ := strings.Cut(out, "\nresult ")
 				if err := errors.Join(err, json.Unmarshal([]byte(result), &got)); err != nil {
-					t.Fatalf("%v\n%s", err, out)
+					t.Fatalf("run the MCP client and parse its result: %v\n%s", err, out)
 				}
 			}
 			if got.Revision != c.revision || !slices.Equal(got.Tools, []string{s.allowed}) ||
 				!strings.Contains(got.Allowed, s.answer) ||
 				!regexp.MustCompile(`^error: .*do not have access.*\(request \w{32}\)`).MatchString(got.Refused) {
-				t.Errorf("%+v", got)
+				t.Errorf("client observed %+v; want revision %v, only the tool %v, an answer containing %q, and an access error for the refused tool",
+					got, c.revision, s.allowed, s.answer)
 			}
 		})
 	}
@@ -98,7 +99,7 @@ func TestMCPInterop(t *testing.T) {
 			"--port", harness.FreePort(t),
 			"--url", m.In("eu-west").URL("go.localhost", ""), "--resource", m.address("go.localhost"))
 		if results := mcpResults(out); err != nil || len(results) < 2 || !strings.Contains(out, " passed, 0 failed") {
-			t.Errorf("%v\n%s", err, out)
+			t.Errorf("authorization conformance suite: error %v, want at least 2 scenarios and no failures:\n%s", err, out)
 		}
 	})
 
@@ -110,7 +111,7 @@ func TestMCPInterop(t *testing.T) {
 
 func (m *mcpMesh) recordsCalls(t *testing.T) {
 	m.useByGo(t, "2025-11-25", m.address("everything.localhost"), "echo", "get-sum")
-	harness.Eventually(t, harness.DoneWithin, "both nodes have recorded user, client and tool", func() error {
+	harness.Eventually(t, harness.DoneWithin, "both nodes have recorded the user, client and tool", func() error {
 		out, err := m.Try("audit", "query", "--limit", "0", "--user", m.ana.Username, "-o", "json")
 		regions := map[string]bool{}
 		for line := range strings.Lines(out) {
@@ -140,7 +141,7 @@ func startMCPMesh(t *testing.T) *mcpMesh {
 	server := filepath.Join(t.TempDir(), "server")
 	if out, err := exec.CommandContext(t.Context(), "go", "build", "-ldflags=-s -w", "-o", server,
 		"github.com/modelcontextprotocol/go-sdk/conformance/everything-server").CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("build the Go MCP server: %v\n%s", err, out)
 	}
 
 	m.DevMesh = harness.StartMesh(t)
@@ -192,7 +193,7 @@ func (m *mcpMesh) script(name string) string {
 		err = os.WriteFile(path, text, 0o600)
 	}
 	if err != nil {
-		m.T.Error(err)
+		m.T.Errorf("copy the test script: %v", err)
 	}
 	return path
 }
@@ -333,14 +334,14 @@ func (m *mcpMesh) conforms(t *testing.T, server string, flags ...string) {
 
 	want, said := run("http://" + m.direct[server] + "/mcp")
 	if !strings.HasSuffix(want["tools-list"], " passed, 0 failed") {
-		t.Fatalf("without the mesh:\n%s", said)
+		t.Fatalf("the tools-list scenario fails even without the mesh:\n%s", said)
 	}
 
 	got, said := run(m.address("open-" + server + ".localhost"))
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Errorf("-without the mesh, +with it:\n%s\n%s", diff, said)
+		t.Errorf("conformance results differ (-without the mesh +with the mesh):\n%s\n%s", diff, said)
 	}
-	t.Logf("%d scenarios", len(got))
+	t.Logf("compared %d conformance scenarios", len(got))
 }
 
 // mcpResults parses the conformance suite's summary into a result per scenario.

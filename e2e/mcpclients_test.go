@@ -22,7 +22,7 @@ func TestMCPInteropWithToolRule(t *testing.T) {
 	t.Parallel()
 	clients := os.Getenv("IAPMESH_MCP_CLIENTS")
 	if clients == "" {
-		t.Skip("a part of `make e2e-apps`")
+		t.Skip("make e2e-apps runs this test")
 	}
 
 	m := startMCPMesh(t)
@@ -88,7 +88,7 @@ func (m *mcpMesh) inspects(t *testing.T, inspector string) {
 		args := append([]string{inspector, "--cli", "--config", config, "--server", "few", "--method"},
 			strings.Fields(method)...)
 		if out, err := m.program(t, args...).CombinedOutput(); err != nil || !strings.Contains(string(out), want) {
-			t.Errorf("%s: %v, want %s in\n%s", method, err, want, out)
+			t.Errorf("Inspector --method %s: error %v, want %s in the output:\n%s", method, err, want, out)
 		}
 	}
 }
@@ -126,13 +126,13 @@ func (m *mcpMesh) bridges(t *testing.T, remote string) {
 		for {
 			var a struct{ Result, Error json.RawMessage }
 			if err := answers.Decode(&a); err != nil {
-				t.Fatalf("%s: %v\n%s", method, err, said)
+				t.Fatalf("read the response to %s: %v\n%s", method, err, said)
 			}
 			if a.Result == nil && a.Error == nil { // a notification
 				continue
 			}
 			if !strings.Contains(string(a.Result), want) {
-				t.Fatalf("%s: %s%s, want %s", method, a.Result, a.Error, want)
+				t.Fatalf("response to %s = %s%s, want a result containing %s", method, a.Result, a.Error, want)
 			}
 			return a.Result
 		}
@@ -141,7 +141,7 @@ func (m *mcpMesh) bridges(t *testing.T, remote string) {
 	hello := ask("initialize", `{"protocolVersion":"2025-11-25","capabilities":{},"clientInfo":{"name":"a","version":"1"}}`,
 		`"tasks"`)
 	if strings.Contains(string(hello), `"logging":`) {
-		t.Errorf("logging is declared: %s", hello)
+		t.Errorf("initialize result declares the logging capability, want it removed: %s", hello)
 	}
 	fmt.Fprintln(stdin, `{"jsonrpc":"2.0","method":"notifications/initialized"}`)
 	ask("resources/list", "{}", `"resources":[]`)

@@ -50,8 +50,7 @@ func startLoad(m *harness.MixedMesh, served, blocked harness.Member) *load {
 			running.Go(func() {
 				harness.Every(ctx, 200*time.Millisecond, func() {
 					if err := l.round(v, served, blocked); err != nil {
-						m.T.Errorf("%s: the visitor of %s over %s: %v", time.Now().Format(time.RFC3339Nano), n.Name,
-							protocol, err)
+						m.T.Errorf("%s: request to %s over %s failed: %v", time.Now().Format(time.RFC3339Nano), n.Name, protocol, err)
 						cancel()
 					}
 				})
@@ -100,7 +99,7 @@ func (l *load) goesOn() {
 		before[i] = v.rounds.Load()
 	}
 
-	harness.Eventually(t, harness.LoadWithin, "all visitors ask", func() error {
+	harness.Eventually(t, harness.LoadWithin, "every visitor has completed a round of requests", func() error {
 		if t.Failed() {
 			t.FailNow()
 		}

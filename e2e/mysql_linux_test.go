@@ -88,7 +88,8 @@ func (s *mysqlStory) choosesTheAccount() {
 	harness.WriteFile(s.t, s.mesh.Dir+"/open.yaml", strings.Replace(s.route, "groups: [dev/finance]", "anyone: true", 1))
 	if out, err := s.mesh.Try("apply", "-f", "open.yaml"); err == nil ||
 		!strings.Contains(fmt.Sprint(out, err), "anyone: cannot be used") {
-		s.t.Errorf("apply with anyone: %v: %s", err, out)
+		s.t.Errorf("apply a MySQL route that allows anyone: got error %v, want \"anyone: cannot be used\"; output: %s",
+			err, out)
 	}
 }
 
@@ -139,11 +140,12 @@ func (s *mysqlStory) servesGo() {
 	err = errors.Join(err, db.QueryRow("SELECT CONCAT(?, ?)", long, 7).Scan(&back),
 		db.QueryRow("SELECT LENGTH('"+long+"')").Scan(&n))
 	if err != nil || back != long+"7" || n != len(long) {
-		s.t.Errorf("%d bytes come back, and the database has got %d: %v", len(back), n, err)
+		s.t.Errorf("17 MiB values: read %d bytes back, the database measured %d, error %v; want both complete",
+			len(back), n, err)
 	}
 
 	if err := db.QueryRow("SELECT ?", "a parameter").Scan(&back); err != nil {
-		s.t.Error(err)
+		s.t.Errorf("query with a parameter: %v", err)
 	}
 	harness.Says(&s.mesh.CommandLine, false, `$1 = "a parameter"`, "audit", "recording", s.bob.hasRecorded(`prepared_by=\d+ sql=SELECT \? `), "--text")
 }
@@ -224,7 +226,7 @@ func (s *mysqlStory) endsStatements() {
 	s.awaitEndless(0)
 	_ = cmd.Wait() // the output is checked instead of the exit status
 	if err := harness.Contains(out.String(), "iapmesh: The connection was closed because your session has ended"); err != nil {
-		s.t.Error(err)
+		s.t.Errorf("client output after the revocation: %v", err)
 	}
 	s.ana.hasRecorded(`error=interrupted event=result .*sql=SELECT BENCHMARK`, `event=cancel .*process=\d+`)
 }
@@ -250,7 +252,7 @@ func TestMySQLSpeed(t *testing.T) {
 		began, before := time.Now(), peakMemory(t, node.PID)
 		text, err := s.bob.command(host, script).CombinedOutput()
 		if err != nil {
-			t.Fatalf("%s: %v\n%s", script, err, text)
+			t.Fatalf("%s failed: %v\n%s", script, err, text)
 		}
 		return strings.TrimSpace(string(text)), time.Since(began), int64(peakMemory(t, node.PID) - before)
 	}
@@ -261,7 +263,8 @@ func TestMySQLSpeed(t *testing.T) {
 	t.Logf("a dump of %s bytes: tcp:// %.1f s, mysql:// %.1f s; peak memory grew by %d MB", got, plain.Seconds(),
 		recorded.Seconds(), grown>>20)
 	if got != want || recorded > 2*plain || grown > maxGrowth {
-		t.Errorf("want %s bytes, in twice the time, and at most %d MB", want, maxGrowth>>20)
+		t.Errorf("dump through mysql://: %v bytes in %v, memory grew by %v bytes; want %s bytes, at most twice the %v of tcp://, and at most %d MB",
+			got, recorded, grown, want, plain, maxGrowth>>20)
 	}
 
 	size, _, _ := run("tcp.localhost", dump+" --where 'seq <= 100 * "+megabytes+"' >dump.sql; wc -c <dump.sql")
@@ -271,7 +274,7 @@ func TestMySQLSpeed(t *testing.T) {
 	t.Logf("a restore of %s bytes: tcp:// %.1f s, mysql:// %.1f s; peak memory grew by %d MB", size, plain.Seconds(),
 		recorded.Seconds(), grown>>20)
 	if grown > maxGrowth {
-		t.Errorf("want at most %d MB", maxGrowth>>20)
+		t.Errorf("peak memory grew by %v bytes during the restore, want at most %d MB", grown, maxGrowth>>20)
 	}
 
 	var last string

@@ -84,7 +84,7 @@ func startPlant(t *testing.T, m *harness.DevMesh) *plant {
 		t.Cleanup(func() {
 			proxy.ends(syscall.SIGKILL)
 			if harness.Healthy(t, proxy.out.String()); t.Failed() {
-				t.Logf("the last of what %s printed:\n%s", proxy.name, harness.Tail(proxy.out.String(), 30))
+				t.Logf("last output of %s:\n%s", proxy.name, harness.Tail(proxy.out.String(), 30))
 			}
 		})
 	}
@@ -117,7 +117,7 @@ func (p *plant) on(h *hosts.Host, script string) string {
 		start = h.Start
 	}
 	if err := cmp.Or(start(cmd), cmd.Wait()); err != nil {
-		p.t.Fatalf("%s: %v\n%s", script, err, out)
+		p.t.Fatalf("script %s failed: %v\n%s", script, err, out)
 	}
 	return out.String()
 }

@@ -82,7 +82,7 @@ func TestBehindNATSoak(t *testing.T) {
 	s.proxies[0].ends(syscall.SIGKILL)
 	s.sendsRequests()()
 
-	t.Log("the NAT drops all connections in silence")
+	t.Log("the NAT silently drops all connections")
 	// The upload's TCP window is full. How soon TCP then probes the peer depends on the kernel, so the short
 	// form of the test omits the upload.
 	s.replacesDroppedConnections(30*time.Second, s.ana.Uploads(s.In("us-east")))
@@ -92,7 +92,7 @@ func TestBehindNATSoak(t *testing.T) {
 	s.forgets(fmt.Sprintf("ct mark != %d meta l4proto tcp reject with tcp reset", s.generation+1))
 	s.servesAgain(30 * time.Second)
 
-	t.Log("the firewall does not let it connect to one node")
+	t.Log("the firewall blocks the plant's connections to one node")
 	_, port, _ := net.SplitHostPort(s.In("us-east").API)
 	s.forgets("tcp dport " + port + " drop")
 	s.prints("none, it uses a relay", "describe", "node", "plant-2")
@@ -162,10 +162,10 @@ func startNATStory(t *testing.T) *natStory {
 
 	if c, err := net.DialTimeout("tcp", web.Listener.Addr().String(), 300*time.Millisecond); err == nil {
 		c.Close()
-		t.Fatal("the router lets connections in")
+		t.Fatal("the test connected directly to the plant's application, want the router to block inbound connections")
 	}
 	if listening := s.on(s.machine, "ss -Hlntup"); strings.Contains(listening, `"iapmesh"`) {
-		t.Errorf("a proxy that dials out listens:\n%s", listening)
+		t.Errorf("a proxy that dials out has a listening socket, want none:\n%s", listening)
 	}
 	return s
 }
@@ -201,7 +201,7 @@ func (s *natStory) servesAllProtocols(in harness.Region) {
 	defer conn.Close()
 	ctx := metadata.AppendToOutgoingContext(s.t.Context(), "authorization", s.bearer(in, "grpc.localhost"))
 	if _, err := healthv1.NewHealthClient(conn).Check(ctx, &healthv1.HealthCheckRequest{}); err != nil {
-		s.t.Errorf("gRPC in %s: %v", in.Name, err)
+		s.t.Errorf("gRPC health check through %s: %v", in.Name, err)
 	}
 
 	r, _ := http.NewRequest(http.MethodGet, in.URL("cluster.localhost", "/api/v1/pods"), nil)
@@ -211,20 +211,22 @@ func (s *natStory) servesAllProtocols(in harness.Region) {
 		s.t.Fatal(err)
 	}
 	if a, _ := harness.ReadAnswer(res); !bytes.HasPrefix(a.Body, []byte("Bearer of-the-plant iapmesh:dev/")) {
-		s.t.Errorf("Kubernetes in %s: %d %s", in.Name, a.Status, a.Body)
+		s.t.Errorf("Kubernetes request through %s: status %d, body %s; want the plant's token and an impersonated user",
+			in.Name, a.Status, a.Body)
 	}
 
 	use := (&mcpMesh{DevMesh: s.DevMesh, ana: s.ana}).useByGo(s.t, "2025-11-25", in.URL("tools.localhost", "/mcp"),
 		"whoami", "get_invoice")
 	if !strings.Contains(use.Allowed, s.ana.Username) || !strings.Contains(use.Refused, "do not have access") {
-		s.t.Errorf("MCP in %s: %+v", in.Name, use)
+		s.t.Errorf("MCP through %s: client observed %+v, want whoami to name the user and get_invoice to be refused",
+			in.Name, use)
 	}
 
 	application, user := s.connects()
 	fmt.Fprint(application, "hello")
 	application.Close()
 	if got, err := io.ReadAll(io.LimitReader(user, 5)); string(got) != "hello" {
-		s.t.Errorf("TCP: %q, %v", got, err)
+		s.t.Errorf("read from the TCP tunnel = %q, %v; want \"hello\"", got, err)
 	}
 }
 
@@ -286,7 +288,7 @@ func (s *natStory) sendsRequests() (stop func()) {
 		users.Go(func() {
 			for ; running.Err() == nil; <-time.After(harness.PollEvery) {
 				if err := cmp.Or(post(100), post(100<<10), open()); err != nil {
-					s.t.Errorf("in %s: %v", in.Name, err)
+					s.t.Errorf("request through %s failed: %v", in.Name, err)
 				}
 				served.Add(1)
 			}
@@ -316,7 +318,7 @@ func (s *natStory) endsWithin(ended <-chan struct{}, d time.Duration, what strin
 	select {
 	case <-ended:
 	case <-time.After(d):
-		s.t.Errorf("%s has not ended in time", what)
+		s.t.Errorf("%s is still open, want it closed in time", what)
 	}
 }
 
@@ -340,7 +342,7 @@ func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*har
 		defer application.Close()
 		_, err := application.Write([]byte{0})
 		if _, readErr := user.Read(make([]byte, 1)); err != nil || readErr != nil {
-			s.t.Fatal(err, readErr)
+			s.t.Fatalf("send a byte through the tunnel: write error %v, read error %v", err, readErr)
 		}
 		drains("the user's "+kind+" connection", user)
 		drains("the application's "+kind+" connection", application)
@@ -382,7 +384,7 @@ func (s *natStory) servesAgain(within time.Duration) {
 	}
 
 	if took := time.Since(began); took > within {
-		s.t.Errorf("it serves again after %s", took)
+		s.t.Errorf("the plant took %s to serve all regions again, want at most %v", took, within)
 	}
 
 	harness.Eventually(s.t, harness.DoneWithin, "the plant's record of the last request is in the audit log", func() error {
@@ -407,7 +409,7 @@ func (s *natStory) keepsAReaderWhoPauses() {
 
 	<-time.After(time.Minute)
 	if n, err := io.CopyN(io.Discard, user, size); n != size {
-		s.t.Errorf("after a pause, the user gets %d of %d bytes: %v", n, size, err)
+		s.t.Errorf("after the pause, the user read %d of %d bytes (error %v), want all of them", n, size, err)
 	}
 }
 
@@ -429,6 +431,6 @@ func (s *natStory) showsConnections() {
 	s.prints("of route plant-plant (upstreams), from plant/plant-", "doctor", "-o", "wide")
 	if page := s.ana.SignsInAt(s.In("eu-west").Console + "/nodes/plant-1"); !bytes.Contains(page.Body,
 		[]byte("connected to 3 of 3 nodes")) || !bytes.Contains(page.Body, []byte("To us-east")) {
-		s.t.Errorf("the console shows %s", page.Body)
+		s.t.Errorf("the console's page for plant-1 lacks \"connected to 3 of 3 nodes\" or \"To us-east\": %s", page.Body)
 	}
 }

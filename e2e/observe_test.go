@@ -123,7 +123,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 		}
 	}
 	if queries < 10 {
-		t.Errorf("only %d queries were found", queries)
+		t.Errorf("the dashboard has %d queries, want at least 10", queries)
 	}
 
 	for _, v := range dashboard.Templating.List { // If a variable has no values, no panel shows anything.
@@ -136,11 +136,11 @@ func fillsDashboard(t *testing.T, prometheus string) {
 		}
 		m := regexp.MustCompile(`^label_values\((.+), (\w+)\)$`).FindStringSubmatch(variables.Replace(q.Query))
 		if m == nil {
-			t.Fatalf("variable %s: the test does not understand %q", v.Name, q.Query)
+			t.Fatalf("dashboard variable %s has the query %q, want the form label_values(series, label)", v.Name, q.Query)
 		}
 		var values struct{ Data []string }
 		if err := ask("label/"+m[2]+"/values", url.Values{"match[]": {m[1]}}, &values); len(values.Data) == 0 {
-			t.Errorf("variable %s: %s finds nothing (%v)", v.Name, q.Query, err)
+			t.Errorf("dashboard variable %s: %s returns no values (error %v), want at least one", v.Name, q.Query, err)
 		}
 	}
 

@@ -216,7 +216,7 @@ func (s *offboardingStory) blocksDuringStatement(u *databaseUser) {
 
 	s.awaitSleepers(0)
 	if psql.Wait() == nil {
-		s.t.Error("the blocked user's statement has succeeded")
+		s.t.Error("the blocked user's statement succeeded, want it canceled")
 	}
 }
 
@@ -266,7 +266,8 @@ func (s *offboardingStory) getsNothing(expected func(harness.Answer) bool, users
 			attempts.Go(func() {
 				a, err := u.person.Tries(s.cache, harness.MixedAppHost, protectedFile)
 				if err != nil || !expected(a) {
-					s.t.Errorf("%s asks for the file: status %d, %v: %.200s", u.person.Username, a.Status, err, a.Body)
+					s.t.Errorf("request by %s for the protected file: status = %d, error %v; want a refusal: %.200s",
+						u.person.Username, a.Status, err, a.Body)
 				}
 			})
 		}

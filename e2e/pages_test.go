@@ -118,7 +118,7 @@ func (p *page) conda(name, program string) string {
 	p.t.Helper()
 	path := filepath.Join(p.apps, name, "bin", program)
 	if _, err := os.Stat(path); err != nil {
-		p.t.Skipf("%s is missing, so it was not tried: %v", name, err)
+		p.t.Skipf("%s is not installed: %v", name, err)
 	}
 	return path
 }
@@ -149,7 +149,7 @@ func (p *page) says(want, script string) {
 	if got := p.script(`(async () => {
 	const until = async f => { for (;;) { const got = await f(); if (got) return got; await new Promise(r => setTimeout(r, 50)) } }
 	` + script + "\n})()"); got != want {
-		p.t.Errorf("the page says %q, want %q", got, want)
+		p.t.Errorf("script result = %q, want %q", got, want)
 	}
 }
 
@@ -162,7 +162,7 @@ func usesCodeServer(p *page) {
 
 	p.reads("Hello-from-a-file")
 	p.visits("about:blank") // the editor runs a process per page, which exits a second after the page is closed
-	harness.Eventually(p.t, pageWithin, "the page's process ends", func() error {
+	harness.Eventually(p.t, pageWithin, "the editor's process for the page has exited", func() error {
 		if text := out.String(); !strings.Contains(text, "Extension Host Process exited") {
 			return errors.New(harness.Tail(text, 5))
 		}

@@ -58,7 +58,7 @@ func TestPgBouncer(t *testing.T) {
 		}
 		t.Logf("%d of %d cancellations were confirmed", confirmed, len(s.clients))
 		if confirmed == 0 { // On a busy machine, some confirmations arrive after the command's deadline, so require only one.
-			t.Error("the command warns about statements that have stopped")
+			t.Error("delete connection warned statement_may_run for every connection, want at least one confirmed cancellation")
 		}
 	})
 	s.stopsStatements("Terminate", s.ana, func() {
@@ -96,7 +96,7 @@ func (s *poolerStory) namesMistypedDatabase(port string) {
 	s.t.Helper()
 	_, err := pgx.Connect(s.t.Context(), s.tunnel(s.ana, port)+" dbname=shoq")
 	if err == nil || !strings.Contains(err.Error(), `database "shoq" does not exist`) {
-		s.t.Errorf("a mistyped database: %v", err)
+		s.t.Errorf("connect to a mistyped database: got error %v, want 'database \"shoq\" does not exist'", err)
 	}
 }
 
@@ -209,7 +209,7 @@ func (s *poolerStory) startBystanders(ports ...string) (finish func()) {
 		s.sql("SELECT pg_advisory_unlock(1)")
 		for _, raw := range waiting {
 			if got := raw.answers(nil); got != "I" {
-				s.t.Errorf("another client's statement ended with %s", got)
+				s.t.Errorf("the bystander's statement ended with %s, want I (idle, no error)", got)
 			}
 			raw.send(encodePostgres(&pgproto3.Terminate{}))
 		}
@@ -233,7 +233,7 @@ func (s *poolerStory) deleteUnconfirmed() {
 	s.t.Helper()
 	id := s.connectionsOf(s.ana)[0]
 	if !s.deleteConnection(id) {
-		s.t.Error("the command reports a cancellation that the server has not confirmed")
+		s.t.Error("delete connection did not warn statement_may_run, although the server has not confirmed the cancellation")
 	}
 	harness.Eventually(s.t, harness.DoneWithin, "not_cancelled is recorded", func() error {
 		out, _ := s.mesh.Try("query", "audit", "--kind", "event", "--request", id)
@@ -294,7 +294,7 @@ func (s *poolerStory) servesPipelineAndCopy(port string) {
 
 	for _, want := range []string{"22012 I", "T", "T", "I"} {
 		if got := raw.answers(nil); got != want {
-			s.t.Fatalf("the pipeline's answer is %q, want %q", got, want)
+			s.t.Fatalf("error codes and transaction status in the pipeline = %q, want %q", got, want)
 		}
 	}
 }

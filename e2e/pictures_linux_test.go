@@ -27,7 +27,7 @@ func (b *checkedBrowser) picturesARecording(file string) {
 		return harness.Contains(b.script("document.body.innerText"), "Play")
 	})
 	b.clicks("Play")
-	harness.Eventually(b.t, harness.DoneWithin, "the recording is whole", func() error {
+	harness.Eventually(b.t, harness.DoneWithin, "the whole recording is stored", func() error {
 		b.visits(b.location())
 		return harness.Contains(b.script("document.body.innerText"), "$ exit")
 	})

@@ -57,7 +57,8 @@ func (b *checkedBrowser) playsARecording() {
 	harness.Says(&s.CommandLine, false, id, "audit", "recordings", "--server", "build", "--user", "ana@example.com")
 	if text := s.Run("audit", "recording", id, "--screen"); !strings.Contains(text, "| $ echo hello world\n") ||
 		strings.Contains(text, "helo") || !strings.Contains(text, "erased line") {
-		b.t.Errorf("--screen: %s", text)
+		b.t.Errorf("audit recording --screen = %s, want the corrected command without the typo, and a note about the erased line",
+			text)
 	}
 	harness.Says(&s.CommandLine, false, "~ secret\n", "audit", "recording", id, "--screen", "--erased")
 	harness.Says(&s.CommandLine, false, `"kind":"erased","text":"secret"`, "audit", "recording", id, "--screen", "-o", "json")
@@ -114,7 +115,8 @@ func (b *checkedBrowser) usesThePlayer() {
 func (b *checkedBrowser) is(what, condition string) {
 	b.t.Helper()
 	if b.script(fmt.Sprintf("String(%s)", condition)) != "true" {
-		b.t.Errorf("not true: %s\n%s", what, b.script(`seek.outerHTML + seek.value + player.innerText`))
+		b.t.Errorf("page check failed, want: %s\nplayer state: %s",
+			what, b.script(`seek.outerHTML + seek.value + player.innerText`))
 	}
 }
 

@@ -3,9 +3,9 @@
 package e2e_test
 
 func (b *checkedBrowser) playsARecording() {
-	b.t.Log("the player is tried only on Linux, with its sshd")
+	b.t.Log("skipping the player, which needs Linux and its sshd")
 }
 
 func (b *checkedBrowser) picturesARecording(string) {
-	b.t.Fatal("the picture of a recording needs Linux, with its sshd")
+	b.t.Fatal("the screenshot of a recording needs Linux and its sshd")
 }

@@ -86,7 +86,7 @@ func (s *postgresStory) choosesTheRole() {
 
 	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: .*This is a configuration problem`)
-	harness.Eventually(s.t, harness.DoneWithin, "the audit log says why", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "the audit log records the certificate error", func() error {
 		if out, err := s.mesh.Try("audit", "query", "--route", "other"); !strings.Contains(out, "verify certificate") {
 			return fmt.Errorf("%s: %w", out, err)
 		}
@@ -150,7 +150,7 @@ func (u *postgresUser) interrupts(psql string) {
 	u.awaitSleepers(0)
 
 	if err := cmd.Wait(); !strings.Contains(out.String(), "canceling statement due to user request") {
-		u.t.Errorf("psql: %v: %s", err, out)
+		u.t.Errorf("psql after SIGINT: error %v, stderr %s; want \"canceling statement due to user request\"", err, out)
 	}
 }
 
@@ -194,7 +194,7 @@ func (s *postgresStory) servesPgx() {
 		s.t.Helper()
 		var got *pgconn.PgError
 		if errors.As(err, &got); got == nil && (err != nil || code != "") || got != nil && got.Code != code {
-			s.t.Fatalf("got %v, want error %q", err, code)
+			s.t.Fatalf("got error %v, want SQLSTATE %q (empty means success)", err, code)
 		}
 	}
 
@@ -222,12 +222,12 @@ func (s *postgresStory) servesPgx() {
 	var length int
 	fails("", conn.QueryRow(ctx, "SELECT length($1::text)", strings.Repeat("x", 5<<20)).Scan(&length))
 	if length != 5<<20 {
-		s.t.Errorf("the database got %d bytes of a long parameter", length)
+		s.t.Errorf("length of the 5 MiB parameter in the database = %d, want 5242880", length)
 	}
 
 	s.sql("NOTIFY news, 'hello'")
 	if n, err := conn.WaitForNotification(ctx); err != nil || n.Payload != "hello" {
-		s.t.Errorf("notification %v, %v", n, err)
+		s.t.Errorf("notification = %v, error %v; want the payload \"hello\"", n, err)
 	}
 
 	// Send COPY as libpq does when it has parameters. The database ignores the first Sync.
@@ -304,7 +304,7 @@ func TestPostgresSpeed(t *testing.T) {
 		began, before := time.Now(), harness.ProcessCPU(t, node.PID)
 		text, err := s.bob.command(host, "export PGUSER=owner; "+script).CombinedOutput()
 		if err != nil {
-			t.Fatalf("%s: %v\n%s", script, err, text)
+			t.Fatalf("%s failed: %v\n%s", script, err, text)
 		}
 		return strings.TrimSpace(string(text)), time.Since(began), harness.ProcessCPU(t, node.PID) - before
 	}
@@ -316,12 +316,13 @@ func TestPostgresSpeed(t *testing.T) {
 	t.Logf("pg_dump of %s bytes: tcp:// %.1f s (CPU of the database's proxy %s), postgres:// %.1f s (CPU %s): "+
 		"%.2f of the speed; peak memory grew by %d MB", got, plain.Seconds(), plainCPU, recorded.Seconds(), cpu, ratio, grown>>20)
 	if got != want || ratio < 0.5 || grown > maxGrowth {
-		t.Errorf("want %s bytes, half of the speed, and at most %d MB", want, maxGrowth>>20)
+		t.Errorf("pg_dump through postgres://: %v bytes, speed ratio %v, memory grew by %v bytes; want %s bytes, a ratio of at least 0.5, and at most %d MB",
+			got, ratio, grown, want, maxGrowth>>20)
 	}
 
 	_, to := s.bob.listens()
 	if grown := s.sendsLongParameter(s.connects(to+" user=owner"), 100, node.PID); grown > maxGrowth {
-		t.Errorf("with a parameter of 100 MB, peak memory grew by %d MB", grown>>20)
+		t.Errorf("a 100 MB parameter grew peak memory by %d MB, want at most maxGrowth", grown>>20)
 	}
 
 	const statements = 500
@@ -338,7 +339,7 @@ func TestPostgresSpeed(t *testing.T) {
 			syncs, statements, took.Seconds())
 		// Allow for the connection's own records, and for the checkpoint that the node writes every second.
 		if syncs < statements || syncs > statements+12+2*took.Seconds() {
-			t.Error("want one sync for each statement")
+			t.Errorf("%v audit log syncs for %v statements, want about one per statement", syncs, statements)
 		}
 	}
 }
@@ -360,7 +361,7 @@ func numberAfter(t testing.TB, text, label string) float64 {
 	_, rest, _ := strings.Cut(text, label)
 	n, err := strconv.ParseFloat(regexp.MustCompile(`^[\d.]*`).FindString(rest), 64)
 	if err != nil {
-		t.Fatalf("no number after %q in %s", label, harness.Tail(text, 30))
+		t.Fatalf("found no number after %q in:\n%s", label, harness.Tail(text, 30))
 	}
 	return n
 }

@@ -123,7 +123,7 @@ func (s *postgresStory) runsAt(at importPort, script string) string {
 		"PGPASSWORD=" + at.password, "PGSSLMODE=disable"})
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		s.t.Fatalf("%s: %v\n%s", script, err, harness.Tail(string(out), 20))
+		s.t.Fatalf("%s failed: %v\n%s", script, err, harness.Tail(string(out), 20))
 	}
 	return string(out)
 }
@@ -136,7 +136,7 @@ func (s *postgresStory) sendsLongParameter(conn *pgx.Conn, megabytes, pid int) i
 	before, size, got := peakMemory(s.t, pid), megabytes*1_000_000, 0
 	err := conn.QueryRow(s.t.Context(), "SELECT length($1::text)", strings.Repeat("x", size)).Scan(&got)
 	if err != nil || got != size {
-		s.t.Fatalf("the database got %d of %d bytes: %v", got, size, err)
+		s.t.Fatalf("the database received %d of the parameter's %d bytes (error %v), want all of them", got, size, err)
 	}
 	return max(0, peakMemory(s.t, pid)-before)
 }

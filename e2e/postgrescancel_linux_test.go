@@ -32,7 +32,7 @@ func (r rawPostgres) answers(to []byte) string {
 	for {
 		m, err := r.in.Receive()
 		if err != nil {
-			r.t.Fatal(said, err)
+			r.t.Fatalf("read the response after the errors %v: %v", said, err)
 		}
 		switch m := m.(type) {
 		case *pgproto3.ErrorResponse:
@@ -73,7 +73,8 @@ func (s *postgresStory) cancelsWhatIsHeld() {
 		got := raw.answers(c.after)
 		raw.answers(query("ROLLBACK"))
 		if got += ", " + raw.answers(query("SELECT 1 / count(*) FROM kept")); got != c.want+", I" {
-			s.t.Fatalf("%q, cancel, %q: %s, want %s and the row", c.before, c.after, got, c.want)
+			s.t.Fatalf("send %q, cancel, send %q: responses = %s, want %s and then I, which shows that the row still exists",
+				c.before, c.after, got, c.want)
 		}
 	}
 }

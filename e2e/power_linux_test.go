@@ -38,10 +38,10 @@ func TestPowerCutLosesOnlyUnsyncedFiles(t *testing.T) {
 		disk.CutPower()
 
 		if got := textOf(t, synced); got != "kept" {
-			t.Fatalf("the synced file contains %q", got)
+			t.Fatalf("synced file after the power cut = %q, want \"kept\"", got)
 		}
 		if hidden, _ := filepath.Glob(filepath.Join(disk.Dir, ".*")); len(hidden) > 0 {
-			t.Fatalf("the synced file has a second name: %v", hidden)
+			t.Fatalf("hidden files after the power cut = %v, want no leftover temporary name for the synced file", hidden)
 		}
 		if got, _ := os.ReadFile(unsynced); string(got) == "lost" {
 			return errors.New("the file has survived")
@@ -136,7 +136,7 @@ func (s *powerStory) keepsAuditRecords() {
 			}
 		})
 	}
-	harness.Eventually(s.T, harness.LoadWithin, "requests are served", func() error {
+	harness.Eventually(s.T, harness.LoadWithin, "at least 50 requests are served", func() error {
 		if n := count.Load(); n < 50 {
 			return fmt.Errorf("only %d were", n)
 		}
@@ -190,7 +190,8 @@ func (s *powerStory) keepsUnsyncedFilesOfKilledProcess() {
 		harness.CutPower(n)
 
 		if got, err := os.ReadFile(file); string(got) != string(content) {
-			s.T.Fatalf("%s has lost %s: %d of %d bytes are left (%v)", n.Name, name, len(got), len(content), err)
+			s.T.Fatalf("%s: %s has %d of %d bytes after the power cut (error %v), want it intact",
+				n.Name, name, len(got), len(content), err)
 		}
 	}
 }
@@ -262,7 +263,7 @@ func (s *powerStory) blocksAtProxy(u harness.Member) {
 	s.T.Helper()
 	out, err := s.Try("revoke", "user", u.Subject, "--block", "--address", s.proxy.API)
 	if exit, ok := errors.AsType[*exec.ExitError](err); !ok || exit.ExitCode() != 4 {
-		s.T.Fatalf("want exit status 4 for a block that is not committed: %v\n%s", err, out)
+		s.T.Fatalf("revoke user --block without a leader: got error %v, want exit status 4 (not committed):\n%s", err, out)
 	}
 }
 

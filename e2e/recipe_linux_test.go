@@ -160,7 +160,7 @@ func (r *recipe) run(script string) {
 	cmd.Dir = r.workDir
 	cmd.Env = r.env
 	if out, err := cmd.CombinedOutput(); err != nil {
-		r.t.Fatalf("%s: %v\n%s", script, err, harness.Tail(string(out), 40))
+		r.t.Fatalf("%s failed: %v\n%s", script, err, harness.Tail(string(out), 40))
 	}
 }
 
@@ -178,7 +178,7 @@ func (r *recipe) start() {
 	harness.StartProcess(r.t, &machine, "sh", "-ec", strings.Join(append(exports, "exec "+server), "\n"))
 
 	upstream := r.upstream()
-	harness.Eventually(r.t, harness.ReadyWithin, "the application serves", func() error {
+	harness.Eventually(r.t, harness.ReadyWithin, "the application responds", func() error {
 		response, err := new(http.Transport).RoundTrip(
 			must.Get(http.NewRequestWithContext(r.t.Context(), http.MethodGet, "http://"+upstream, nil)))
 		if err != nil {

@@ -43,7 +43,7 @@ func TestExamplesOfReleasedManuals(t *testing.T) {
 	text, err := os.ReadFile("../RELEASES")
 	releases := releaseLine.FindAllStringSubmatch(string(text), -1)
 	if err != nil || len(releases) < 2 {
-		t.Fatalf("RELEASES has %q: %v", releases, err)
+		t.Fatalf("releases in RELEASES = %q (error %v), want at least 2", releases, err)
 	}
 
 	for _, release := range releases[1:] { // compatibility is promised from 0.2 on
@@ -59,7 +59,7 @@ func TestExamplesOfReleasedManuals(t *testing.T) {
 				}
 			}
 			if applied < 10 {
-				t.Errorf("only %d pages have resources: does the pattern still fit?", applied)
+				t.Errorf("only %d pages have resource examples, want at least 10; check that the pattern still matches", applied)
 			}
 		})
 	}
@@ -114,7 +114,7 @@ func readExamples(t *testing.T, name, page string) string {
 			resources = append(resources, text)
 		}
 		if err != nil {
-			t.Errorf("%s, example %d: %v", name, i+1, err)
+			t.Errorf("%s, example %d is invalid: %v", name, i+1, err)
 		}
 	}
 	return strings.Join(resources, "---\n")
@@ -126,7 +126,7 @@ func appliesExamples(m *harness.MixedMesh, page, text string) {
 	m.T.Helper()
 	docs, err := resource.Parse(page, []byte(text))
 	if err != nil {
-		m.T.Error(err)
+		m.T.Errorf("parse the page's examples: %v", err)
 		return
 	}
 
@@ -144,7 +144,7 @@ func appliesExamples(m *harness.MixedMesh, page, text string) {
 	}
 
 	if _, err := m.Try("apply", "-f", m.Write("examples.yaml", text)); err != nil {
-		m.T.Errorf("%s: %v", page, err)
+		m.T.Errorf("apply the examples of %s: %v", page, err)
 		return
 	}
 

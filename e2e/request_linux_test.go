@@ -32,11 +32,11 @@ func (s *sshStory) asksForAnAccount() {
 	// On a busy machine the access may expire before ssh connects, so retry with a longer duration.
 	for lasts := 2 * time.Second; term == nil; lasts *= 2 {
 		if lasts > harness.DoneWithin {
-			s.t.Fatal("the approval opens no terminal")
+			s.t.Fatal("ssh never showed a prompt after the request was approved")
 		}
 		ends = s.getsApproved("deploy", lasts)
 		term = s.opensTerminal("ssh " + deploy)
-		harness.Eventually(s.t, harness.DoneWithin, "ssh shows a prompt, or ends", func() error {
+		harness.Eventually(s.t, harness.DoneWithin, "ssh shows a prompt or exits", func() error {
 			select {
 			case <-term.ended:
 				return nil
@@ -52,17 +52,17 @@ func (s *sshStory) asksForAnAccount() {
 	select {
 	case <-term.ended:
 	case <-time.After(time.Until(ends) + harness.EndWithin):
-		s.t.Fatal("the terminal outlasts the membership")
+		s.t.Fatal("the terminal is still open after the membership expired, want it closed")
 	}
 	late := time.Since(ends)
 	s.t.Logf("the terminal ended %s after the membership", late)
 	// The upper limit applies only to make e2e-apps, because other tests run alongside the short form.
 	if late < 0 || late > time.Second && os.Getenv("IAPMESH_APPS") != "" {
-		s.t.Error("this is not on time")
+		s.t.Errorf("the terminal closed %v after the membership expired, want between 0 and 1s", late)
 	}
 
 	if err := harness.Contains(term.shown.String(), "you no longer have access"); err != nil {
-		s.t.Error(err)
+		s.t.Errorf("terminal output after the expiry: %v", err)
 	}
 	term.shows("iapmesh: Your access as deploy ends in ")
 	term.shows(link + " to ask for more time")
@@ -98,7 +98,7 @@ func (s *sshStory) getsApproved(group string, lasts time.Duration) time.Time {
 	defer page.Body.Close()
 
 	if err := json.NewDecoder(page.Body).Decode(&request); err != nil || time.Until(request.Ends) > lasts {
-		s.t.Fatalf("after the approval: %+v, %v", request, err)
+		s.t.Fatalf("request after the approval = %+v (error %v), want it to end within %v", request, err, lasts)
 	}
 	return request.Ends
 }

@@ -28,7 +28,7 @@ func (b *checkedBrowser) asksForAccess() {
 	b.arrives(south.URL(b.mesh.Hosts.Billing, "/"))
 	b.reads("ana@example.com", "2026-0042")
 	if at := b.location(); at != invoices {
-		b.t.Errorf("ana is at %s, want %s", at, invoices)
+		b.t.Errorf("URL after the approval = %s, want the original %s", at, invoices)
 	}
 
 	b.visits(west.Console + "/access/route/billing")

@@ -28,11 +28,10 @@ func TestDevRestart(t *testing.T) {
 	m.Stop()
 	started := time.Now()
 	m.Start()
-	t.Logf("stopped and started again: ready in %.1f s; it says: %s", time.Since(started).Seconds(),
-		readyLine(m.Out.String()))
+	t.Logf("the restarted mesh was ready in %.1f s: %s", time.Since(started).Seconds(), readyLine(m.Out.String()))
 
 	if got := m.User("ana").Password; got != ana.Password {
-		t.Errorf("ana's password was %s and is %s", ana.Password, got)
+		t.Errorf("ana's password changed from %s to %s across the restart, want it unchanged", ana.Password, got)
 	}
 	for _, name := range []string{"eu-west", "us-east", "ap-south"} {
 		ana.IsServed(m.In(name))
@@ -41,15 +40,15 @@ func TestDevRestart(t *testing.T) {
 	m.Person("mallory").SignsIn(m.In("ap-south"), m.Hosts.Echo)
 
 	if after := m.Run("get", "Route", "billing", "-o", "json"); after != before {
-		t.Errorf("the route billing was %s and is %s", before, after)
+		t.Errorf("the route billing changed from %s to %s across the restart, want it unchanged", before, after)
 	}
 	if used := featuresInUse(m); len(used) > 0 {
-		t.Errorf("the restart has enabled %v", used)
+		t.Errorf("features in use after the restart = %v, want none", used)
 	}
 	m.VerifiesAuditLog()
 
 	if m.BootstrapKey(t) == old {
-		t.Error("the bootstrap key was revoked, and is still what dev hands out")
+		t.Error("iapmesh dev still offers the revoked bootstrap key, want a new one")
 	}
 	harness.JoinFourthNode(t, m)
 

@@ -46,7 +46,7 @@ func TestRestoreOnEtcdBesideOlderRelease(t *testing.T) {
 	review := restoreBy(upgraded)
 	kept := regexp.MustCompile(`does not quarantine these control nodes: n-\w+, n-\w+, n-\w+\.`)
 	if !kept.MatchString(review) || strings.Contains(review, "ctl-us") {
-		t.Errorf("the review does not show three kept control nodes:\n%s", review)
+		t.Errorf("the restore review does not list three control nodes as exempt from quarantine:\n%s", review)
 	}
 
 	if err := upgraded.Cmd.Process.Kill(); err != nil {

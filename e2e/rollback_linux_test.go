@@ -57,7 +57,7 @@ func rollsBackFromSnapshot(t *testing.T, dedicatedAggregator bool) {
 	proxy.Stop()
 	proxy.Start(old)
 	if proxy.ExitCode() == 0 {
-		t.Fatal("the old release accepts the data directory")
+		t.Fatal("the old release exited 0 on the upgraded data directory, want it to refuse to start")
 	}
 	proxy.Start(harness.Binary(t))
 	proxy.IsReady()
@@ -70,7 +70,7 @@ func rollsBackFromSnapshot(t *testing.T, dedicatedAggregator bool) {
 	for _, r := range before {
 		i := slices.Index(after, r)
 		if i < 0 {
-			t.Fatalf("the audit log has lost %+v", r)
+			t.Fatalf("the audit record %+v is missing after the rollback", r)
 		}
 		after = slices.Delete(after, i, i+1)
 	}
@@ -88,7 +88,7 @@ func rollsBackFromSnapshot(t *testing.T, dedicatedAggregator bool) {
 	page, err := browser.SignIn(t.Context(), "https://"+harness.MixedAppHost+"/", bob.Email, harness.UserSecret)
 	must.Do(t, err)
 	if page.StatusCode != http.StatusForbidden {
-		t.Errorf("the blocked user's sign-in ends with %s", page.Status)
+		t.Errorf("the blocked user's sign-in ended with %s, want 403", page.Status)
 	}
 }
 
@@ -158,7 +158,7 @@ func (m *snapshotRollback) runStep(number string, n *harness.MixedNode) {
 	section, _, _ = strings.Cut(section, "\n##")
 	examples := shellExample.FindAllStringSubmatch(section, -1)
 	if len(examples) == 0 {
-		m.T.Fatalf("step %s has no commands", number)
+		m.T.Fatalf("step %s of docs/upgrading.md has no commands", number)
 	}
 
 	program := m.old
@@ -178,7 +178,7 @@ func (m *snapshotRollback) runStep(number string, n *harness.MixedNode) {
 		out, err := cmd.CombinedOutput()
 		m.T.Logf("step %s on %s:\n%s", number, n.Name, out)
 		if err != nil {
-			m.T.Fatalf("%s%v", example[1], err)
+			m.T.Fatalf("command failed:\n%serror: %v", example[1], err)
 		}
 	}
 }

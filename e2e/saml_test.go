@@ -63,7 +63,7 @@ saml:
 		t.Fatal(err)
 	}
 	if out := m.Run("apply", "-f", m.MeshYAML, "--wait"); strings.Contains(out, "users cannot sign in") {
-		t.Errorf("apply says:\n%s", out)
+		t.Errorf("apply warns that users cannot sign in, want no such warning:\n%s", out)
 	}
 
 	p := m.Person("ana")
@@ -80,16 +80,16 @@ saml:
 	billing := west.URL(m.Hosts.Billing, "/invoices")
 	page := p.Sends(p.Opens(billing))
 	if page.StatusCode != http.StatusOK || page.Request.URL.String() != billing {
-		t.Fatalf("arrived at %s (%d)", page.Request.URL, page.StatusCode)
+		t.Fatalf("sign-in ended at %s with status %d, want %v and 200", page.Request.URL, page.StatusCode, billing)
 	}
 	if a, err := harness.ReadAnswer(page); err != nil || !bytes.Contains(a.Body, []byte("eva@corp.example")) {
-		t.Errorf("the application sees %s, %v", a.Body, err)
+		t.Errorf("application response = %s, error %v; want it to name eva@corp.example", a.Body, err)
 	}
 
 	left := p.Sends(p.Opens(west.URL(m.Hosts.Billing, "/.iapmesh/sign_out")))
 	_, to, _ := strings.Cut(left.Header.Get("Refresh"), "url=")
 	if a, err := harness.ReadAnswer(p.Opens(to)); err != nil || !bytes.Contains(a.Body, []byte("signed out of corp, too")) {
-		t.Errorf("after the sign-out: %s, %v", a.Body, err)
+		t.Errorf("page after the sign-out = %s, error %v; want \"signed out of corp, too\"", a.Body, err)
 	}
 
 	// This time, the sign-out starts at the identity provider.
@@ -98,7 +98,8 @@ saml:
 	if page := p.Opens(provider + "/sign_out"); !strings.HasPrefix(page.Request.URL.String(), provider) ||
 		page.StatusCode != http.StatusOK {
 		a, _ := harness.ReadAnswer(page)
-		t.Errorf("arrived at %s (%d): %s", a.URL, a.Status, a.Body)
+		t.Errorf("provider-initiated sign-out ended at %s with status %d, want the provider's page and 200: %s",
+			a.URL, a.Status, a.Body)
 	}
 	p.Asks(west, m.Hosts.Billing, "/hello", http.StatusUnauthorized)
 

@@ -61,10 +61,10 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 			if (socket.readyState > 1) failed("was closed");
 			socket.send("still here");
 		})`); got != "still here" {
-			t.Errorf("the WebSocket answers %q", got)
+			t.Errorf("WebSocket echo = %q, want \"still here\"", got)
 		}
 		if got := stream.script(`events.read().then(e => String(e.done))`); got != "false" {
-			t.Errorf("the events have ended: %s", got)
+			t.Errorf("event stream done = %s, want false", got)
 		}
 	}
 	// Open streams renew their token in the second half of its lifetime, and nodes check only once a second.
@@ -76,7 +76,7 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 		b.isAt(west.URL(d.hosts[0], "/page"))
 		goesOn()
 		if asked := len(d.provider.answers("eve")) - before; asked > 1 {
-			t.Errorf("the provider was asked %d times in 10 minutes", asked)
+			t.Errorf("the provider was asked %d times in 10 minutes, want at most once", asked)
 		}
 	}
 
@@ -84,7 +84,7 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 		for (let piece; !(piece = await download.read()).done;) received += piece.value.length;
 		return String(received);
 	})()`); got != "60000000" {
-		t.Errorf("the download ends after %s bytes", got)
+		t.Errorf("downloaded %s bytes, want 60000000", got)
 	}
 
 	form.does("go on, and send the form", chromedp.SendKeys("textarea", " and the second"), chromedp.Click("button"))
@@ -94,7 +94,7 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 
 	answers := d.provider.answers("eve")
 	if slices.ContainsFunc(answers, func(a string) bool { return a != "yes" }) || len(answers) < 3 || len(answers) > 5 {
-		t.Errorf("in %s the provider answered %q", d.time, answers)
+		t.Errorf("the provider's answers over %s = %q, want 3 to 5, all \"yes\"", d.time, answers)
 	}
 
 	// She signs out in one tab.
@@ -113,7 +113,7 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 
 	for tab, page := range map[*browser]string{stream: east.URL(d.hosts[1], "/page"), form: south.URL(d.hosts[2], "/page")} {
 		if status := tab.script(`fetch("/hello").then(r => String(r.status))`); status != "401" {
-			t.Errorf("after the sign-out a tab is answered %s", status)
+			t.Errorf("status of a request from another tab after the sign-out = %s, want 401", status)
 		}
 		tab.visits(page)
 		tab.isAt(d.provider.issuer)
@@ -212,7 +212,7 @@ func (d *workday) endsSessions(all []harness.Region) {
 		select {
 		case <-s.Ended:
 		case <-time.After(cutWithin):
-			d.T.Errorf("%s is open after the sign-out at the provider", s.Name)
+			d.T.Errorf("%s is still open after the sign-out at the provider, want it closed", s.Name)
 		}
 	}
 	d.T.Logf("a sign-out at the provider took %s; all regions had ended the session after %s",
@@ -261,7 +261,7 @@ func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *h
 		select {
 		case <-s.Ended:
 		case <-time.After(cutWithin):
-			d.T.Errorf("%s of a disabled account is still open", s.Name)
+			d.T.Errorf("%s of the disabled account is still open, want it closed", s.Name)
 		}
 	}
 
@@ -277,7 +277,7 @@ func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *h
 	}
 
 	if answers := d.provider.answers("stays"); len(answers) == 0 || len(answers) > 2 {
-		d.T.Errorf("the provider was asked about one user in three regions, and answered %q", answers)
+		d.T.Errorf("the provider's answers about one user who is active in three regions = %q, want one or two", answers)
 	}
 }
 
@@ -316,7 +316,7 @@ func (d *workday) losesAnAnswer(all []harness.Region, unlucky *harness.Person) {
 
 	page, err := unlucky.Browser.Get(d.T.Context(), all[0].URL(d.Hosts.Echo, "/page"))
 	if err != nil || page.StatusCode != http.StatusOK || page.Request.URL.Path != "/page" {
-		d.T.Fatalf("the next page is %v, %v", page, err)
+		d.T.Fatalf("next page load = %v, error %v; want /page with status 200", page, err)
 	}
 	d.passes(20 * time.Minute) // longer than the old token can last
 	unlucky.IsServed(all[0])
@@ -426,13 +426,13 @@ func (d *workday) killsTheLeader() {
 		d.T.Fatal(err)
 	}
 	d.provider.change(func() { d.provider.switches.Takes = 0 })
-	harness.Eventually(d.T, leadWithin, "another leads", func() error {
+	harness.Eventually(d.T, leadWithin, "another node has become the leader", func() error {
 		_, err := d.Try("get", "sessions")
 		return err
 	})
 
 	if refused := d.sendRequests(users, other); len(refused) > 0 {
-		d.T.Errorf("%d users are refused before their tokens are over", len(refused))
+		d.T.Errorf("%d users are refused before their tokens have expired, want none", len(refused))
 	}
 
 	lasts(11 * time.Second)    // a new leader calls no provider for ten seconds, because the former leader may still be doing so
@@ -442,13 +442,14 @@ func (d *workday) killsTheLeader() {
 	// The leader starts with 32 concurrent calls and adds more only after a response, so some users were never
 	// checked.
 	if len(refused) == len(users) {
-		d.T.Error("want only the users whose checks were running")
+		d.T.Errorf("all %v users have to sign in again, want only those whose checks were in progress", len(refused))
 	}
 
 	for _, p := range refused {
 		page, err := p.Browser.Get(d.T.Context(), other.URL(d.Hosts.Echo, "/page"))
 		if err != nil || page.StatusCode != http.StatusOK || page.Request.URL.Path != "/page" {
-			d.T.Errorf("%s is not signed in by the next page, as the provider knows them: %v, %v", p.Username, page, err)
+			d.T.Errorf("next page load of %s = %v, error %v; want /page with status 200, because the provider still knows the user",
+				p.Username, page, err)
 		}
 	}
 }

@@ -99,7 +99,7 @@ func expectNoInheritedGiteaSession(r *recipe) {
 	// Sleep, because polling would keep Gitea's session alive. A real change of user takes longer than this.
 	must.Do(r.t, wait.Sleep(r.t.Context(), 3*time.Second))
 	if next := open("jose+x", ana.Cookies()); next.StatusCode == http.StatusOK {
-		r.t.Error("a user whose name Gitea rejects is signed in with the previous user's session")
+		r.t.Error("a user whose name Gitea rejects got 200 with the previous user's cookies, want a refusal")
 	}
 }
 

@@ -18,7 +18,7 @@ func checkOlderCLI(t *testing.T, m *harness.MixedMesh, next string, ana harness.
 		out, err := older.Try(strings.Fields(command)...)
 		for _, text := range want {
 			if all := fmt.Sprint(out, err); (err != nil) != fails || !strings.Contains(all, text) {
-				t.Errorf("iapmesh %s: want failure = %t and %q:\n%s", command, fails, text, all)
+				t.Errorf("iapmesh %s: want failure = %t and output containing %q, got:\n%s", command, fails, text, all)
 			}
 		}
 	}
@@ -36,7 +36,7 @@ func checkOlderCLI(t *testing.T, m *harness.MixedMesh, next string, ana harness.
 	expect(false, "describe route app -o json", `"require_device"`, `"not_evaluated"`)
 	expect(false, "explain "+deniedRequest(t, newer), "was denied", "current decision is unknown", "require_device")
 
-	t.Log("a hand-written file cannot drop them")
+	t.Log("a hand-written file cannot drop fields that the CLI does not know")
 	for _, text := range []string{m.Route("app", "/", ""), route("enum") + "---\n" + route("chat")} {
 		expect(false, diff+" -o json"+file(text), dropped, `"not_checked"`, `"not_proven"`)
 		expect(true, "apply"+file(text), dropped)
@@ -50,7 +50,7 @@ func checkOlderCLI(t *testing.T, m *harness.MixedMesh, next string, ana harness.
 	expect(false, "get route wiki", "not proven")
 	before := newer.Run("get", "all", "-o", "wide")
 
-	t.Log("an export keeps them, and its other resources can be edited")
+	t.Log("an export keeps the unknown fields, and its other resources can be edited")
 	export := older.Run("get", "all", "-o", "yaml")
 	expect(true, "test policy -t "+m.Write("tests.yaml", "")+file(export), `unknown field "lockdown"`)
 	expect(true, "apply"+file(strings.Replace(export, "name: wiki\n", "name: wiki\ntitel: x\n", 1)), `"titel"`)
@@ -60,7 +60,7 @@ func checkOlderCLI(t *testing.T, m *harness.MixedMesh, next string, ana harness.
 		`"update"`, "leaves it unchanged")
 	expect(false, "undo --yes --reason test "+lastRevision(t, older), "Route/wiki")
 
-	t.Log("undo restores them, and --prune keeps them")
+	t.Log("undo restores unknown fields, and --prune keeps resources that have them")
 	expect(false, "delete route enum", "deleted")
 	expect(false, "history "+lastRevision(t, older), "-on_stale: queue")
 	expect(false, "undo --yes --reason test "+lastRevision(t, older), "Route/enum")
@@ -73,10 +73,10 @@ func checkOlderCLI(t *testing.T, m *harness.MixedMesh, next string, ana harness.
 	}
 	expect(false, "apply --prune --yes"+file(strings.Join(readable, "\n---\n")), "unchanged")
 	if after := newer.Run("get", "all", "-o", "wide"); after != before {
-		t.Errorf("the configuration has changed from\n%s\nto\n%s", before, after)
+		t.Errorf("the older CLI changed the configuration, want it unchanged; before:\n%s\nafter:\n%s", before, after)
 	}
 
-	t.Log("the mesh evaluates the other commands")
+	t.Log("commands that the mesh evaluates still work with the older CLI")
 	expect(false, "access "+ana.Email, "app!0")
 	expect(false, "status", "ctl-eu")
 }

@@ -64,21 +64,22 @@ func TestSSH(t *testing.T) {
 	id := s.ends(term, "your session has ended", "revoke", "user", "ana@example.com", "--wait")
 
 	if err := harness.Contains(s.sshd.String(), "ID request="+id+" subject=dev/"+s.User("ana").Subject+" user=ana@example.com"); err != nil {
-		t.Errorf("the log of sshd: %v", err)
+		t.Errorf("sshd's log does not identify the request and user: %v", err)
 	}
 
 	harness.Says(&s.CommandLine, false, "it has 9 letters", "audit", "recording", id)
 	cast := s.Run("audit", "recording", id)
 	if !strings.Contains(cast, `"width":132,"height":43`) || !strings.Contains(cast, `"r","100x30"`) ||
 		strings.Contains(cast, "swordfish") {
-		t.Errorf("the recording lacks a size, or has what was only typed: %s", cast)
+		t.Errorf("want the terminal sizes 132x43 and 100x30 in the recording, and not the password that was typed without echo: %s",
+			cast)
 	}
 
 	events := s.does(strings.TrimSpace(s.guide("What is recorded", 0)) + " --limit 0")
 	for _, want := range []string{"command=read a b; echo $USER", "subsystem=sftp", "event=shell", "status=3",
 		"action=rename", "event=refused"} {
 		if err := harness.Contains(events, want); err != nil {
-			t.Errorf("the events: %v", err)
+			t.Errorf("the guide's audit query misses an event: %v", err)
 		}
 	}
 
@@ -166,7 +167,7 @@ func (s *sshStory) isCheckedByDoctor() {
 	doctorSays(s.DevMesh, "the mesh can log in as deploy", "the mesh can log in as root")
 	harness.Says(&s.CommandLine, false, "login_check=doctor", "audit", "query", "--route", "build")
 	if err := harness.Contains(s.sshd.String(), " login check (serial 0)"); err != nil {
-		s.t.Errorf("the log of sshd: %v", err)
+		s.t.Errorf("sshd's log does not show doctor's login check: %v", err)
 	}
 
 	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd rereads this file for each login
@@ -186,18 +187,18 @@ func (s *sshStory) ends(term *sshTerminal, why string, args ...string) string {
 	select {
 	case <-term.ended:
 	case <-time.After(harness.EndWithin):
-		s.t.Fatalf("the terminal outlasts %q", args)
+		s.t.Fatalf("the terminal is still open after %q, want it closed", args)
 	}
 
 	took := time.Since(inForce)
 	s.t.Logf("the terminal ended %s after %s was in force", took, args[0])
 	// The limit applies only to make e2e-apps, because other tests run alongside the short form.
 	if took > time.Second && os.Getenv("IAPMESH_APPS") != "" {
-		s.t.Error("this is too late")
+		s.t.Errorf("the terminal closed %v after the change was in force, want at most 1s", took)
 	}
 
 	if err := harness.Contains(term.shown.String(), why); err != nil {
-		s.t.Error(err)
+		s.t.Errorf("terminal output after it was closed: %v", err)
 	}
 	return s.lastRequest()
 }
@@ -267,7 +268,7 @@ func (s *sshStory) runsAnsible() {
 		ansible-playbook -i ` + sshHost + `, playbook.yaml
 		ANSIBLE_PIPELINING=true ansible-playbook -i ` + sshHost + `, playbook.yaml`)
 	if n := logins() - before; n != 1 {
-		s.t.Errorf("Ansible has logged in %d times", n)
+		s.t.Errorf("Ansible logged in %d times, want 1", n)
 	}
 }
 
@@ -350,8 +351,8 @@ func (s *sshStory) floods() {
 		bob.IsServed(s.In("us-east"))
 		slowest = max(slowest, time.Since(asked))
 	}
-	s.t.Logf("beside the flood, the slowest request took %s, and the node grew from %d to %d MB", slowest, before>>20,
-		peakMemory(s.t, s.In("us-east").PID)>>20)
+	s.t.Logf("during the flood, the slowest request took %s, and the node's peak memory grew from %d to %d MB",
+		slowest, before>>20, peakMemory(s.t, s.In("us-east").PID)>>20)
 
 	s.does("ssh " + deploy + " true; ssh -S shared -O exit " + deploy)
 	<-flood.ended
@@ -379,7 +380,7 @@ func (s *sshStory) connectsAService() (awaitExpiry func()) {
 		d := <-late
 		s.t.Logf("the terminal ended %s after the latest time at which its token could expire", d)
 		if d > 1500*time.Millisecond { // The node checks once a second, and then ssh has to exit.
-			s.t.Error("this is too late")
+			s.t.Errorf("the terminal closed %v after its token expired, want at most 1.5s", d)
 		}
 	}
 }

@@ -128,12 +128,13 @@ func (s *sshStory) measuresEcho(b *testing.B, routes map[string]string) {
 		s.starts(cmd)
 		key := make([]byte, 1)
 		if _, readErr := io.ReadFull(out, key); errors.Join(err, outErr, readErr) != nil {
-			b.Fatal(name, err, outErr, readErr)
+			b.Fatalf("open a terminal on the %s route: stdin error %v, stdout error %v, read error %v",
+				name, err, outErr, readErr)
 		}
 		press[name] = func() {
 			_, err := in.Write(key)
 			if _, readErr := io.ReadFull(out, key); err != nil || readErr != nil {
-				b.Fatal(name, err, readErr)
+				b.Fatalf("echo a key on the %s route: write error %v, read error %v", name, err, readErr)
 			}
 		}
 	}

@@ -87,7 +87,7 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, more 
 	s.server = server.Process
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Logf("the last of what sshd printed:\n%s", harness.Tail(s.sshd.String(), 20))
+			t.Logf("last output of sshd:\n%s", harness.Tail(s.sshd.String(), 20))
 		}
 	})
 	harness.Eventually(t, harness.ReadyWithin, "sshd listens", func() error { return harness.Contains(s.sshd.String(), "Server listening") })
@@ -168,7 +168,7 @@ func (s *sshStory) does(script string) string {
 	cmd, stdout, stderr := s.script(script), &harness.Output{}, &harness.Output{}
 	cmd.Stdout, cmd.Stderr = stdout, stderr
 	if <-s.starts(cmd); !cmd.ProcessState.Success() {
-		s.t.Fatalf("%s: %s\n%s%s", script, cmd.ProcessState, stdout, stderr)
+		s.t.Fatalf("%s failed with %s\n%s%s", script, cmd.ProcessState, stdout, stderr)
 	}
 	return strings.TrimSpace(stdout.String())
 }
@@ -176,7 +176,7 @@ func (s *sshStory) does(script string) string {
 func (s *sshStory) prints(script, want string) {
 	s.t.Helper()
 	if got := s.does(script); got != want {
-		s.t.Errorf("%s: %q, want %q", script, got, want)
+		s.t.Errorf("output of %s = %q, want %q", script, got, want)
 	}
 }
 
@@ -185,7 +185,7 @@ func (s *sshStory) fails(command, why string) string {
 	s.t.Helper()
 	out := s.does("if " + command + " 2>&1; then exit 1; fi")
 	if err := harness.Contains(out, why); err != nil {
-		s.t.Errorf("%.200s: %v", command, err)
+		s.t.Errorf("%.200s failed with unexpected output: %v", command, err)
 	}
 	return out
 }
@@ -242,5 +242,5 @@ func (term *sshTerminal) types(line, want string) {
 
 func (term *sshTerminal) shows(want string) {
 	term.t.Helper()
-	harness.Eventually(term.t, harness.DoneWithin, "the terminal shows it", func() error { return harness.Contains(term.shown.String(), want) })
+	harness.Eventually(term.t, harness.DoneWithin, "the terminal shows the expected text", func() error { return harness.Contains(term.shown.String(), want) })
 }

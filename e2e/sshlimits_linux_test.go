@@ -69,7 +69,7 @@ func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 		go func() { _, _ = c.Write(data) }() // the other end never reads
 	}
 
-	harness.Eventually(t, 3*time.Minute, "a stalled connection ends, and says why", func() error {
+	harness.Eventually(t, 3*time.Minute, "a stalled connection is closed with an explanation", func() error {
 		bob.IsServed(node)
 		shown := ""
 		for _, term := range terminals {
@@ -106,7 +106,7 @@ func capMemory(t *testing.T, pid int, room uint64) (check func()) {
 		after := peakMemory(t, pid)
 		t.Logf("the node grew from %d to %d MiB", before>>20, after>>20)
 		if uint64(after-before) > room {
-			t.Error("this is more than the cap")
+			t.Errorf("peak memory grew from %v to %v bytes, want at most %v more", before, after, room)
 		}
 	}
 }
@@ -158,7 +158,7 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 		r.Header.Set("Authorization", "Bearer "+token.Value)
 		res, err := client.Do(r)
 		if err != nil {
-			t.Fatalf("after %d watches: %v", open, err)
+			t.Fatalf("open another watch after %d: %v", open, err)
 		}
 		defer res.Body.Close()
 		if res.StatusCode == http.StatusOK {
@@ -166,7 +166,8 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 		}
 		body, _ := io.ReadAll(res.Body) // a partial body is enough for the check below
 		if err := harness.Contains(string(body), "too many open connections"); err != nil || open < 500 {
-			t.Fatalf("after %d watches: %s, %v", open, res.Status, err)
+			t.Fatalf("refused after %d watches with %s (%v); want \"too many open connections\" after at least 500",
+				open, res.Status, err)
 		}
 		t.Logf("ana is refused after %d watches", open)
 		break

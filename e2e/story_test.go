@@ -29,13 +29,13 @@ func TestDevQuickstart(t *testing.T) {
 	t.Parallel()
 	started := time.Now()
 	m := harness.StartMesh(t)
-	t.Logf("dev ready, as the test sees it: %.1f s; as it says: %s", time.Since(started).Seconds(),
-		readyLine(m.Out.String()))
+	t.Logf("iapmesh dev was ready after %.1f s; it reports: %s",
+		time.Since(started).Seconds(), readyLine(m.Out.String()))
 	if out := m.RunByDefault("status"); !strings.Contains(out, "ap-south") {
-		t.Errorf("without a profile named, status says:\n%s", out)
+		t.Errorf("status without --profile does not list ap-south:\n%s", out)
 	}
 	if off := feature.Missing(feature.All().Explicit(), featuresInUse(m)); len(off) > 0 {
-		t.Errorf("a new development mesh lacks %v", off)
+		t.Errorf("a new development mesh lacks the features %v, want all enabled", off)
 	}
 
 	prometheus := startPrometheus(m)
@@ -46,7 +46,7 @@ func TestDevQuickstart(t *testing.T) {
 	ana, bob := m.Person("ana"), m.Person("bob")
 	if page := ana.SignsIn(west, m.Hosts.Echo); page.Status != http.StatusOK ||
 		!strings.Contains(string(page.Body), ana.Username) {
-		t.Fatalf("ana signs in and arrives at %s with status %d", page.URL, page.Status)
+		t.Fatalf("ana's sign-in ended at %s with status %d, want 200 and a page that names her", page.URL, page.Status)
 	}
 	for _, r := range all {
 		ana.IsServed(r)
@@ -98,14 +98,14 @@ func appliesTheSamples(t *testing.T, m *harness.DevMesh) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(m.Dir, "*.yaml"))
 	if err != nil || len(files) < 3 {
-		t.Fatalf("dev has written %v: %v", files, err)
+		t.Fatalf("sample files = %v (error %v), want at least 3", files, err)
 	}
 	for _, file := range files {
 		cmd := exec.CommandContext(t.Context(), harness.Binary(t), "--timeout=2m", "--profile", m.Profile,
 			"apply", "-f", file, "--wait")
 		cmd.Env = m.Env
 		if out, err := cmd.CombinedOutput(); err != nil || bytes.Contains(out, []byte("warning")) {
-			t.Errorf("apply %s: %v\n%s", filepath.Base(file), err, out)
+			t.Errorf("apply %s: error %v, want success without warnings:\n%s", filepath.Base(file), err, out)
 		}
 	}
 }
@@ -153,7 +153,7 @@ func rotateSigningKeys(t *testing.T, m *harness.DevMesh, ana *harness.Person, al
 	after := activeKIDs(t, m)
 	for _, kid := range after {
 		if slices.Contains(before, kid) {
-			t.Errorf("key %s signs before and after the rotation", kid)
+			t.Errorf("key %s is still active after the rotation, want it replaced", kid)
 		}
 	}
 
@@ -163,7 +163,7 @@ func rotateSigningKeys(t *testing.T, m *harness.DevMesh, ana *harness.Person, al
 			wanted := k.Kind == iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION &&
 				k.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE
 			if wanted && !slices.Contains(served, k.Kid) {
-				t.Errorf("the JWKS of %s lacks %s", r.Name, k.Kid)
+				t.Errorf("the JWKS of %s lacks the active assertion key %s", r.Name, k.Kid)
 			}
 		}
 		ana.IsServed(r) // her session was signed by a key that now only verifies
@@ -205,7 +205,7 @@ func activeKIDs(t *testing.T, m *harness.DevMesh) []string {
 		}
 	}
 	if len(kids) < 2*len(m.Regions) {
-		t.Fatalf("%d keys sign, want a session and an assertion key in each region: %v", len(kids), kids)
+		t.Fatalf("%d signing keys are active, want a session key and an assertion key in each region: %v", len(kids), kids)
 	}
 	return kids
 }
@@ -227,7 +227,7 @@ func jwks(t *testing.T, p *harness.Person, r harness.Region) []string {
 		Keys []struct{ Kid string }
 	}
 	if err := json.Unmarshal(a.Body, &set); err != nil {
-		t.Fatalf("JWKS of %s: %v: %s", r.Name, err, a.Body)
+		t.Fatalf("parse the JWKS of %s: %v: %s", r.Name, err, a.Body)
 	}
 
 	var kids []string
@@ -252,7 +252,7 @@ func rotateProvisioningKey(t *testing.T, m *harness.DevMesh) {
 	}
 	for _, k := range list.Keys {
 		if k.Id == old && (k.State != iapmeshv1.KeyState_KEY_STATE_RETIRING || k.Successor == "") {
-			t.Errorf("the rotated key is %s with successor %q", k.State, k.Successor)
+			t.Errorf("the rotated key has state %s and successor %q, want RETIRING with a successor", k.State, k.Successor)
 		}
 	}
 	if len(list.Keys) != 2 {
@@ -281,12 +281,10 @@ func revokeAna(t *testing.T, m *harness.DevMesh, ana *harness.Person, all []harn
 		case <-s.Ended:
 			slowest = max(slowest, s.At.Sub(started))
 		case <-time.After(cutWithin):
-			t.Errorf("%s is open %s after the revocation", s.Name, cutWithin)
+			t.Errorf("%s is still open %s after the revocation, want it closed", s.Name, cutWithin)
 		}
 	}
-	t.Logf(
-		"revoked: %d streams in %d places cut within %s of typing the command, which returned, acknowledged "+
-			"everywhere, after %s",
+	t.Logf("%d streams on %d nodes were closed within %s of starting the command, which returned after %s, acknowledged everywhere",
 		len(open), len(all), slowest.Round(time.Millisecond), acknowledged.Round(time.Millisecond))
 
 	for _, r := range all {
@@ -316,7 +314,7 @@ func readAuditLog(t *testing.T, m *harness.DevMesh, ana, bob *harness.Person) {
 	}
 
 	var denied []harness.Record
-	harness.Eventually(t, harness.DoneWithin, "the audit log answers", func() (err error) {
+	harness.Eventually(t, harness.DoneWithin, "the audit query succeeds", func() (err error) {
 		denied, err = m.Audit("--user", "dev/"+ana.Subject, "--decision", "deny", "--route", "billing")
 		return err
 	})
@@ -324,11 +322,11 @@ func readAuditLog(t *testing.T, m *harness.DevMesh, ana, bob *harness.Person) {
 	for _, r := range denied {
 		seen[r.Region] = true
 		if r.Actor.Email != ana.Username || r.Actor.ProvisioningKey == "" {
-			t.Errorf("a denial says %+v", r)
+			t.Errorf("denial record = %+v, want ana's email and a provisioning key", r)
 		}
 	}
 	if len(seen) != len(m.Regions) {
-		t.Errorf("ana was denied at billing in %v, want all of %d regions", seen, len(m.Regions))
+		t.Errorf("regions with a denial record for ana at billing = %v, want all %d", seen, len(m.Regions))
 	}
 
 	for _, kind := range []string{"sign_in", "join", "rotation", "revocation", "admin"} {

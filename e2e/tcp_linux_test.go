@@ -55,7 +55,7 @@ func TestTCPInterop(t *testing.T) {
 
 	forward := s.forwards()
 	if out := s.asUser("psql", append(s.database(), "-Atc", "select 6 * 7")...); out != "42\n" {
-		t.Errorf("the database answers %q", out)
+		t.Errorf("result of select 6 * 7 = %q, want \"42\\n\"", out)
 	}
 	s.dumps(forward)
 	s.copiesFiles()
@@ -82,7 +82,7 @@ func TestTCPInterop(t *testing.T) {
 
 	s.asUser(harness.Binary(t), "login", "--sign-out")
 	if why := shell.ends(); !strings.Contains(why, "your session has ended") {
-		t.Errorf("ssh ends with %q", why)
+		t.Errorf("ssh's stderr after the sign-out = %q, want \"your session has ended\"", why)
 	}
 	database.ends()
 }
@@ -107,7 +107,7 @@ func (s *tcpStory) startServers() {
 	uid, uidErr := strconv.Atoi(owner.Uid)
 	gid, gidErr := strconv.Atoi(owner.Gid)
 	if s.dir, err = os.MkdirTemp("", "iapmesh-tcp-"); err != nil || uidErr != nil || gidErr != nil {
-		s.t.Fatal(err, uidErr, gidErr)
+		s.t.Fatalf("set-up failed: temporary directory error %v, UID error %v, GID error %v", err, uidErr, gidErr)
 	}
 	s.t.Cleanup(func() { os.RemoveAll(s.dir) })
 	s.as = &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
@@ -176,7 +176,7 @@ func (s *tcpStory) serve(as *syscall.Credential, name string, args ...string) *e
 	s.t.Cleanup(func() {
 		_ = cmd.Process.Signal(syscall.SIGINT)
 		if err := cmd.Wait(); s.t.Failed() {
-			s.t.Logf("%s ended with %v, after\n%s", name, err, harness.Tail(out.String(), 30))
+			s.t.Logf("%s exited with %v; last output:\n%s", name, err, harness.Tail(out.String(), 30))
 		}
 	})
 	return cmd
@@ -225,16 +225,16 @@ func signsInCommandLine(p *harness.Person, here harness.Region, host string, env
 	}
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		p.T.Fatalf("%d forms at %s: %v", len(forms), page.Request.URL, err)
+		p.T.Fatalf("found %d forms at %s (error %v), want 1", len(forms), page.Request.URL, err)
 	}
 	if page, err = p.Browser.Submit(p.T.Context(), page, forms[0], nil); err != nil || page.StatusCode != http.StatusOK {
-		p.T.Fatalf("confirm: %v, %v", page, err)
+		p.T.Fatalf("confirm the sign-in: response %v, error %v; want status 200", page, err)
 	}
 
 	text, err := io.ReadAll(page.Body)
 	found := regexp.MustCompile(`<code id="copy">(.*)</code>`).FindSubmatch(text)
 	if err != nil || found == nil {
-		p.T.Fatalf("no code in %s: %v", text, err)
+		p.T.Fatalf("found no sign-in code in the page %s (error %v)", text, err)
 	}
 
 	fmt.Fprintf(code, "%s\n", found[1])
@@ -294,7 +294,7 @@ func (s *tcpStory) dumps(forward *exec.Cmd) {
 	want, direct := dump(s.db)
 	got, through := dump(s.here)
 	if got != want || got < 1e9 {
-		s.t.Errorf("the dump has %d bytes, want %d", got, want)
+		s.t.Errorf("the dump through the mesh has %d bytes, want %d (at least 1 GB)", got, want)
 	}
 	s.t.Logf("%d MB: directly %.0f MB/s, through the mesh and a proxy %.0f MB/s", got/1e6, float64(got)/1e6/direct.Seconds(),
 		float64(got)/1e6/through.Seconds())
@@ -303,7 +303,7 @@ func (s *tcpStory) dumps(forward *exec.Cmd) {
 		grown := peakMemory(s.t, pid) - old
 		s.t.Logf("process %d took %d MB more for the dump", pid, grown>>20)
 		if grown > maxGrowth {
-			s.t.Error("this is too much")
+			s.t.Errorf("peak memory grew by %v bytes during the dump, want at most 64 MiB", grown)
 		}
 	}
 }
@@ -314,7 +314,7 @@ func peakMemory(t testing.TB, pid int) int {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	found := regexp.MustCompile(`VmHWM:\s+(\d+) kB`).FindSubmatch(status)
 	if err != nil || found == nil {
-		t.Fatalf("memory of process %d: %v\n%s", pid, err, status)
+		t.Fatalf("read the peak memory of process %d: %v\n%s", pid, err, status)
 	}
 	kilobytes, err := strconv.Atoi(string(found[1]))
 	if err != nil {
@@ -374,10 +374,10 @@ func (d *dialogue) says(line, want string) {
 	select {
 	case got := <-d.lines:
 		if got != want {
-			d.t.Fatalf("%s answers %q to %q, want %q\n%s", d.cmd.Path, got, line, want, d.stderr.String())
+			d.t.Fatalf("%s responded %q to %q, want %q\n%s", d.cmd.Path, got, line, want, d.stderr.String())
 		}
 	case <-time.After(harness.DoneWithin):
-		d.t.Fatalf("%s does not answer to %q\n%s", d.cmd.Path, line, d.stderr.String())
+		d.t.Fatalf("%s did not respond to %q in time\n%s", d.cmd.Path, line, d.stderr.String())
 	}
 }
 
@@ -388,10 +388,10 @@ func (d *dialogue) ends() string {
 	fmt.Fprintln(d.in, "select 3;")
 	fmt.Fprintln(d.in, "select 3;")
 	for line := range d.lines {
-		d.t.Errorf("%s still answers: %q", d.cmd.Path, line)
+		d.t.Errorf("%s still responds with %q, want its connection closed", d.cmd.Path, line)
 	}
 	if err := d.cmd.Wait(); err == nil {
-		d.t.Errorf("%s ends as if all were well", d.cmd.Path)
+		d.t.Errorf("%s exited with status 0, want an error for the closed connection", d.cmd.Path)
 	}
 	return d.stderr.String()
 }

@@ -166,7 +166,7 @@ func (tr *traffic) refusesBlocked() {
 	for _, u := range tr.blocked {
 		for s := range u.to {
 			if status, err := tr.asks(tr.cluster.T.Context(), u, s); err == nil && status == http.StatusOK {
-				tr.cluster.T.Errorf("%s serves %s, who was blocked everywhere", s.name, u.name)
+				tr.cluster.T.Errorf("%s served %s, whose block was in force everywhere; want a refusal", s.name, u.name)
 			}
 		}
 	}
@@ -205,7 +205,7 @@ func (tr *traffic) promisesHold(visitor *user) {
 	list := w.Run("get", "revocations", "-o", "json")
 	for _, name := range tr.written {
 		if !strings.Contains(list, `"`+name+`"`) {
-			w.T.Errorf("the revocation of %s was acknowledged and is lost", name)
+			w.T.Errorf("the revocation of %s was acknowledged, but is missing from get revocations", name)
 		}
 	}
 
@@ -227,7 +227,7 @@ func (tr *traffic) promisesHold(visitor *user) {
 			case 0:
 				lacks = append(lacks, id)
 			default:
-				w.T.Errorf("request %s was recorded %d times", id, times[id])
+				w.T.Errorf("request %s was recorded %d times, want once", id, times[id])
 			}
 		}
 		if len(lacks) > 0 {

@@ -153,7 +153,7 @@ func (u *upgrade) oldLacks(name string) bool {
 func (u *upgrade) replace(name, program string) {
 	u.T.Helper()
 	n := u.Named(name)
-	u.T.Logf("%4.1f s: %s changes to %s", time.Since(u.began).Seconds(), name, program)
+	u.T.Logf("%4.1f s: restarting %s with %s", time.Since(u.began).Seconds(), name, program)
 	u.load.goesOn()
 
 	undo := func() {}
@@ -198,7 +198,7 @@ func (u *upgrade) changesTakeEffect(admin *harness.CommandLine) {
 	admin.Run("apply", "-f", u.Write("route.yaml", route), "--wait")
 	for _, n := range u.Nodes {
 		if got := n.Answers(leaves, "/changing", http.StatusOK).Path; got != path {
-			u.T.Fatalf("%s forwards to %s, although the change to %s is said to be in force", n.Name, got, path)
+			u.T.Fatalf("%s forwards to %s, want %s because apply --wait reported the change as in force", n.Name, got, path)
 		}
 	}
 
@@ -220,14 +220,16 @@ func (u *upgrade) revokedMeansOut(*harness.MixedNode) {
 	warns := strings.Contains(out, "too old to make a revoked user reauthenticate") && strings.Contains(out, old.Name) &&
 		strings.Contains(out, who.Subject+" --block")
 	if warns != u.oldLacks(feature.Reauthentication) {
-		u.T.Errorf("%s runs %s, and revoke user says:\n%s", old.Name, u.release, out)
+		u.T.Errorf("%s runs %s: want revoke user to warn if and only if that release lacks reauthentication, got:\n%s",
+			old.Name, u.release, out)
 	}
 
 	if u.oldLacks(feature.Consents) {
 		_, err := admin.Try("revoke", "consent", "mcp-4f1c")
 		said := fmt.Sprint(err)
 		if !strings.Contains(said, "too old to refuse its client") || !strings.Contains(said, old.Name) {
-			u.T.Errorf("%s ignores the end of a consent, and revoke consent says: %v", old.Name, err)
+			u.T.Errorf("%s cannot enforce a revoked consent: revoke consent returned %v, want an error that names the node as too old",
+				old.Name, err)
 		}
 	} else {
 		admin.Run("revoke", "consent", "mcp-4f1c")
@@ -237,7 +239,8 @@ func (u *upgrade) revokedMeansOut(*harness.MixedNode) {
 	out = admin.Run("revoke", "user", who.Subject, "--block", "--wait")
 	_, ignoring, _ := strings.Cut(out, "block only the account: ")
 	if strings.Contains(ignoring, old.Name) != u.oldLacks(feature.BlockAddress) {
-		u.T.Errorf("%s runs %s, and revoke user --block says:\n%s", old.Name, u.release, out)
+		u.T.Errorf("%s runs %s: want revoke user --block to name the node if and only if that release cannot block addresses, got:\n%s",
+			old.Name, u.release, out)
 	}
 
 	admin.Run("delete", "revocation", who.Subject, "--wait")
@@ -294,7 +297,8 @@ func (u *upgrade) consoleWorks(leader *harness.MixedNode) {
 	// Only the leader knows the sessions, so this page shows that it accepted the console's cookie too.
 	a, err := harness.ReadAnswer(page)
 	if err != nil || a.Status != http.StatusOK || !strings.Contains(string(a.Body), "users are signed in") {
-		u.T.Errorf("the console while %s leads: status %d, %v: %s", leader.Name, a.Status, err, a.Body)
+		u.T.Errorf("console sessions page while %s leads: status = %d, error %v; want 200 and the number of signed-in users: %s",
+			leader.Name, a.Status, err, a.Body)
 	}
 }
 

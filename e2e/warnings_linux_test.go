@@ -144,8 +144,8 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 			if named {
 				w.T.Logf("route %s fails at %s, and a warning says so", still.route, still.proxy.name)
 			} else {
-				w.T.Errorf("route %s has failed at %s for over %s, and the warnings are %v", still.route,
-					still.proxy.name, warnsWithin, status.Warnings)
+				w.T.Errorf("route %s has failed at %s for over %s, want a warning that names it; warnings = %v",
+					still.route, still.proxy.name, warnsWithin, status.Warnings)
 			}
 		}
 	})

@@ -32,7 +32,7 @@ func TestWindowsUnderWine(t *testing.T) {
 			"ssh-config " + sshHost + ":" + s.port: `(?s)"Z:/.*/iapmesh.exe" connect %h:%p\n.*UserKnownHostsFile "C:/users/`,
 		} {
 			if out := s.does(windows + " " + command); !regexp.MustCompile(want).MatchString(out) {
-				t.Errorf("%s: %q, want %s", command, out, want)
+				t.Errorf("output of %s = %q, want a match for %s", command, out, want)
 			}
 		}
 
@@ -52,13 +52,14 @@ func TestWindowsUnderWine(t *testing.T) {
 		_, to := ana.listens()
 		var role string
 		if err := s.connects(to+" user=reader").QueryRow(t.Context(), "SELECT current_user").Scan(&role); role != "reader" {
-			t.Errorf("the role is %q: %v", role, err)
+			t.Errorf("current_user = %q, error %v; want reader", role, err)
 		}
 
 		cmd := exec.Command(windows, "connect", postgresHost+":"+s.port, "--", "cmd", "/c", "echo %PGHOST% %PGPASSWORD%& exit 3")
 		cmd.Env = ana.env
 		if out, err := cmd.Output(); cmd.ProcessState.ExitCode() != 3 || !regexp.MustCompile(`^127.0.0.1 \w{20}`).Match(out) {
-			t.Errorf("a program prints %q: %v", out, err)
+			t.Errorf("output of a program under iapmesh connect = %q, error %v; want the host and password, and exit status 3",
+				out, err)
 		}
 	})
 }

@@ -184,7 +184,7 @@ func (p *provider) answers(user string) []string {
 			continue
 		}
 		if err := json.Unmarshal([]byte(line), &use); err != nil {
-			p.t.Fatalf("the provider says %s: %v", line, err)
+			p.t.Fatalf("parse the provider's log line %s: %v", line, err)
 		}
 		if cmp.Or(user, use.User) == use.User {
 			all = append(all, use.Answer)
@@ -203,12 +203,12 @@ func (d *workday) keptSecret() {
 			continue
 		}
 		if tokens++; strings.Contains(printed, use.Next) {
-			d.T.Errorf("a node has printed a refresh token: %s", use.Next)
+			d.T.Errorf("the nodes' output contains the refresh token %s, want it never logged", use.Next)
 		}
 	}
 
 	if tokens == 0 {
-		d.T.Error("the provider gave no refresh token")
+		d.T.Error("the provider issued no refresh tokens, want at least one to search for")
 	}
 }
 
@@ -228,11 +228,11 @@ func (d *workday) signsOutThere(p *harness.Person) {
 	}
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		d.T.Fatalf("sign out at the provider: %d forms, %v", len(forms), err)
+		d.T.Fatalf("the provider's sign-out page has %d forms (error %v), want 1", len(forms), err)
 	}
 	if page, err = p.Browser.Submit(d.T.Context(), page, forms[0], map[string]string{"logout": "yes"}); err != nil ||
 		page.StatusCode != http.StatusOK {
-		d.T.Fatalf("sign out at the provider: %v, %v", page, err)
+		d.T.Fatalf("submit the provider's sign-out form: response %v, error %v; want status 200", page, err)
 	}
 }
 

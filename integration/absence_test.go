@@ -27,7 +27,7 @@ import (
 // certificates and are reporting to the leader again.
 func letPass(mesh *nodetest.Mesh, d time.Duration, running ...*nodetest.Region) {
 	mesh.Drift(d)
-	mesh.Eventually("the nodes that run are active", func() bool {
+	mesh.Eventually("the running nodes are live and active, with valid certificates", func() bool {
 		status, _ := mesh.TryStatus()
 		return !slices.ContainsFunc(running, func(r *nodetest.Region) bool {
 			return !slices.ContainsFunc(status.GetNodes(), func(n *iapmeshv1.NodeStatus) bool {
@@ -64,12 +64,12 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	}
 	answers("it serves", "/whoami", http.StatusOK)
 
-	t.Log("without control nodes, it serves for a day, and not after a restart")
+	t.Log("without control nodes, a private proxy keeps serving for a day, but not after a restart")
 	mesh.Cut("old")
 	answers("it serves by its view", "/whoami/spooled", http.StatusOK)
 	deleted.Stop()
 	deleted.Start()
-	mesh.Eventually("it waits for the present state", func() bool {
+	mesh.Eventually("the restarted proxy reports that it is waiting for the current state", func() bool {
 		_, why := deleted.Health()
 		return strings.Contains(why, "current state") && !strings.Contains(why, "not yet confirmed")
 	})
@@ -78,7 +78,8 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	mesh.Drift(day + time.Minute)
 	status := visitor.Poll(front, nodetest.EchoHost, "/whoami")
 	if _, why := plant.Health(); status != http.StatusBadGateway || !strings.Contains(why, "current state") {
-		t.Fatalf("by a view that is a day old: status %d, and /readyz says %s", status, why)
+		t.Fatalf("with a day-old view: got status %d and /readyz %q, want 502 and a wait for the current state",
+			status, why)
 	}
 
 	plant.Stop()
@@ -96,7 +97,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 		_, err := mesh.TryTransferLeadership(next.Config().Name)
 		return err == nil
 	})
-	mesh.Eventually("the old one is removed", func() bool { return old.TryRemove() == nil })
+	mesh.Eventually("the old control node is removed", func() bool { return old.TryRemove() == nil })
 	old.AwaitEnd()
 	mesh.OutlastSilence()
 	deleted.Remove()
@@ -104,7 +105,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	first := mesh.Authorities()[0].Authority.Serial
 	for range 2 {
 		serial := mesh.RotateAuthority()
-		mesh.Eventually("the next CA issues", func() bool {
+		mesh.Eventually("the next CA is active", func() bool {
 			all := mesh.Authorities()
 			a := all[len(all)-1].Authority
 			return a.Serial == serial && a.State == iapmeshv1.AuthorityState_AUTHORITY_STATE_ACTIVE
@@ -114,35 +115,35 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 		mesh.RotateSigningKeys()
 		letPass(mesh, 45*day, next, front)
 	}
-	mesh.Eventually("the mesh forgets the CA that the site knows", func() bool {
+	mesh.Eventually("the mesh has dropped the only CA that the stopped site knows", func() bool {
 		return mesh.Authorities()[0].Authority.Serial != first
 	})
 
 	change := mesh.Apply(config + "---\n{kind: Zone, name: later}\n")
 	if err := mesh.WatchRollout(change, true); err != nil {
-		t.Errorf("--wait: %v", err)
+		t.Errorf("wait for the rollout while the site is off: %v", err)
 	}
 
-	t.Log("the sites start")
+	t.Log("both sites start again")
 	// The front proxy tells the site where the control nodes are.
 	deleted.Configure(func(c *node.Config) { c.Join.Addresses = []string{front.API()} })
 	deleted.Start()
 	plant.Start()
 	answers("it has returned", "/whoami", http.StatusOK)
-	mesh.Eventually("the site that was deleted learns it", func() bool {
+	mesh.Eventually("the removed site learns that it has left the mesh", func() bool {
 		_, why := deleted.Health()
 		return strings.Contains(why, "this node is left") || !deleted.Running()
 	})
 
 	if n := plant.Node(); n.Id != id || n.Reason != keyring.ReasonReturnedLate {
-		t.Errorf("its record: %v", n)
+		t.Errorf("node record of the returned proxy = %v, want the ID %v and the reason ReasonReturnedLate", n, id)
 	}
-	mesh.Eventually("it has a new session key", func() bool {
+	mesh.Eventually("the returned proxy has a new, active session key", func() bool {
 		return slices.ContainsFunc(mesh.SigningKeys(), func(k *iapmeshv1.SigningKeyStatus) bool {
 			return k.Key.Node == id && k.Key.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE
 		})
 	})
-	mesh.Eventually("its spooled record arrives", func() bool {
+	mesh.Eventually("the audit record that the proxy spooled while cut off reaches the aggregator", func() bool {
 		return slices.ContainsFunc(next.Records(&iapmeshv1.QueryRequest{Node: id, Kind: "decision", Limit: 1000}),
 			func(r *iapmeshv1.QueryResponse) bool {
 				d := scenario.Decode(t, r)
@@ -175,11 +176,11 @@ func TestAProxyThatWasBoundToALongKeyWhileOffGetsNoRequestsBeforeItReturns(t *te
 
 	visitor := mesh.Program("visitor", "")
 	status := func() int { return visitor.Poll(front, nodetest.EchoHost, "/whoami") }
-	mesh.Eventually("it serves", func() bool { return status() == http.StatusOK })
+	mesh.Eventually("the private proxy serves requests", func() bool { return status() == http.StatusOK })
 
 	plant.Stop()
 	letPass(mesh, keyring.ExpireAfter+time.Minute, control, front)
-	mesh.Eventually("it expires", func() bool { return plant.Node().State == iapmeshv1.NodeState_NODE_STATE_EXPIRED })
+	mesh.Eventually("the stopped proxy has expired", func() bool { return plant.Node().State == iapmeshv1.NodeState_NODE_STATE_EXPIRED })
 
 	if err := plant.Rebind(mesh.IssueKey("long", func(r *iapmeshv1.IssueKeyRequest) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
@@ -193,10 +194,10 @@ func TestAProxyThatWasBoundToALongKeyWhileOffGetsNoRequestsBeforeItReturns(t *te
 	plant.Start()
 	plant.AwaitReady() // the proxy's local view does not have the new key yet
 	if got := status(); got != http.StatusBadGateway {
-		t.Errorf("before it has returned: status %d", got)
+		t.Errorf("status before the expired proxy has rejoined = %d, want 502", got)
 	}
 	mesh.Heal("eu-west")
-	mesh.Eventually("it serves again", func() bool { return status() == http.StatusOK })
+	mesh.Eventually("the private proxy serves requests again", func() bool { return status() == http.StatusOK })
 }
 
 func TestAPrivateProxyThatWasRemovedWhileOffDoesNotReturn(t *testing.T) {
@@ -227,9 +228,9 @@ func TestAPrivateProxyThatWasRemovedWhileOffDoesNotReturn(t *testing.T) {
 	quarantined.Quarantine()
 
 	letPass(mesh, 2*day, eu)
-	mesh.Eventually("a site is absent", func() bool { return left.Node().State == iapmeshv1.NodeState_NODE_STATE_EXPIRED })
+	mesh.Eventually("the site with the short leave_after has expired", func() bool { return left.Node().State == iapmeshv1.NodeState_NODE_STATE_EXPIRED })
 	letPass(mesh, 8*day, eu)
-	mesh.Eventually("it has left", func() bool { return left.Node().State == iapmeshv1.NodeState_NODE_STATE_LEFT })
+	mesh.Eventually("the site with the short leave_after has left", func() bool { return left.Node().State == iapmeshv1.NodeState_NODE_STATE_LEFT })
 
 	for r, want := range map[*nodetest.Region]iapmeshv1.NodeState{
 		revoked:     iapmeshv1.NodeState_NODE_STATE_REVOKED,
@@ -240,28 +241,28 @@ func TestAPrivateProxyThatWasRemovedWhileOffDoesNotReturn(t *testing.T) {
 		mesh.Eventually("the site learns that it is "+r.Name, func() bool {
 			status, why := r.Health()
 			if status == http.StatusOK {
-				t.Fatalf("%s is ready", r.Name)
+				t.Fatalf("the %s site reports that it is ready, want it to stay unready", r.Name)
 			}
 			if r.Running() {
 				return strings.Contains(why, "this node is "+r.Name)
 			}
 			if _, removed := errors.AsType[*membership.RemovedError](r.AwaitEnd()); !removed {
-				t.Fatalf("%s has ended: %v", r.Name, r.AwaitEnd())
+				t.Fatalf("the %s site exited with %v, want a RemovedError", r.Name, r.AwaitEnd())
 			}
 			return true
 		})
 		if got := r.Node().State; got != want {
-			t.Errorf("%s is %s", r.Name, got)
+			t.Errorf("state of the %s site = %s, want %v", r.Name, got, want)
 		}
 	}
 
 	visitor := mesh.Program("visitor", "")
 	if got := visitor.Poll(eu, nodetest.EchoHost, "/whoami"); got != http.StatusBadGateway {
-		t.Errorf("while only these run: status %d", got)
+		t.Errorf("status while only removed sites run = %d, want 502", got)
 	}
 
 	kept.Start()
-	mesh.Eventually("the site that was only off serves", func() bool {
+	mesh.Eventually("the site that was stopped but not removed serves requests", func() bool {
 		return visitor.Poll(eu, nodetest.EchoHost, "/whoami") == http.StatusOK
 	})
 }

@@ -34,13 +34,13 @@ func TestAdminLoginCodeAdmitsOneKey(t *testing.T) {
 	code := url.Values{"code": {must.Get(own.Code(ctx, ssoOwner))}}
 
 	if sessions := mesh.stored().sessions(); len(sessions) > 0 {
-		t.Errorf("confirming has registered %v", sessions)
+		t.Errorf("sessions after confirming a login but before redeeming its code = %v, want none", sessions)
 	}
 	wantErrorWith(t, errorOfLogin(other.Redeem(ctx, code)), "belongs to another login")
 
 	first, retry := mesh.use(own.Redeem(ctx, code)), mesh.use(own.Redeem(ctx, code))
 	if sessions := retry.sessions(); len(sessions) != 1 {
-		t.Errorf("after a retry: %v", sessions)
+		t.Errorf("sessions after redeeming the same code twice = %v, want exactly one", sessions)
 	}
 
 	first.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, first.Session.ID, false)
@@ -98,7 +98,7 @@ func TestAdminLoginAcceptsNoCookieAndNothingFromProxies(t *testing.T) {
 			[]*http.Cookie{{Name: name, Value: cookie.Value, Path: "/", Secure: true}})
 	}
 	if at := must.Get(thief.Browser.Get(ctx, thief.URL())).Request.URL; at.Hostname() == nodetest.ConsoleHost {
-		t.Errorf("with a console cookie, the login skips the identity provider: %s", at)
+		t.Errorf("with a console cookie, the login ends at %s, want a redirect to the identity provider", at)
 	}
 	wantErrorWith(t, errorOfLogin(thief.Redeem(ctx, url.Values{"code": {cookie.Value}})), "the code is not valid")
 
@@ -107,7 +107,7 @@ func TestAdminLoginAcceptsNoCookieAndNothingFromProxies(t *testing.T) {
 	must.Get(victim.Browser.SignIn(ctx, application, ssoOwner, mesh.Password(ssoOwner)))
 	tokens := victim.Browser.Client.Jar.Cookies(must.Get(url.Parse(application)))
 	if len(tokens) == 0 {
-		t.Fatal("the proxy has set no cookie")
+		t.Fatal("the proxy set no cookie after sign-in, want a session cookie")
 	}
 	for _, token := range tokens {
 		wantErrorWith(t, errorOfLogin(thief.Redeem(ctx, url.Values{"code": {token.Value}})), "the code is not valid")
@@ -146,7 +146,7 @@ func TestAdminLoginAndConsoleRequireMFAAndClass(t *testing.T) {
 			mesh.ProviderStepUp(idp.Ignore)
 			wantErrorWith(t, errorOfLogin(mesh.newLogin().Person(t.Context(), ssoOwner)), tc.refused)
 			if weakConsoleWorks() || mesh.openConsole(mesh.newLogin(), ssoOwner)() {
-				t.Error("a password opens the console")
+				t.Error("the console accepts a password-only sign-in, want it refused")
 			}
 
 			mesh.ProviderStepUp(idp.Deliver)
@@ -166,7 +166,7 @@ func TestAdminLoginLastsOnlyAsLongAsItsMFA(t *testing.T) {
 
 	s := owner.sessions()[0]
 	if life := must.Get(owner.Credential()).Leaf.NotAfter.Sub(s.MfaAt.AsTime()); life != 20*time.Minute {
-		t.Errorf("the certificate expires %v after the MFA", life)
+		t.Errorf("the certificate expires %v after the MFA, want 20m", life)
 	}
 
 	mesh.Drift(6 * time.Minute)
@@ -207,7 +207,7 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 		_, err := confirmToLoopback(t, l)
 		wantErrorWith(t, err, want)
 		if mesh.openConsole(l, ssoOwner)() {
-			t.Errorf("the console opens, want %q", want)
+			t.Errorf("the console accepts a browser without an approved device certificate, want it refused with %q", want)
 		}
 	}
 	wantErrorWith(t, errorOfLogin(on(laptops).Person(ctx, ssoOwner)), "without --no-browser")
@@ -215,7 +215,7 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 	owner := mesh.use(laptop.Redeem(ctx, must.Get(confirmToLoopback(t, laptop))))
 	awaitEnd, consoleWorks := owner.watch(), mesh.openConsole(laptop, ssoOwner)
 	if !consoleWorks() {
-		t.Error("the console refuses a managed device")
+		t.Error("the console refuses a managed device, want it accepted")
 	}
 
 	for path, want := range map[string]string{
@@ -233,7 +233,8 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 	resp := mesh.stored().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE, "laptops/one", true)
 	wantErrorWith(t, awaitEnd(), "its device was revoked")
 	if consoleWorks() || resp.Ended.GetCount() != 1 {
-		t.Errorf("after the block: the console works: %v; ended: %v", consoleWorks(), resp.Ended)
+		t.Errorf("after blocking the device: console works = %v, ended sessions = %v; want false and 1 session",
+			consoleWorks(), resp.Ended)
 	}
 	_, err := confirmToLoopback(t, on(laptops))
 	wantErrorWith(t, err, "This device is blocked")
@@ -286,7 +287,7 @@ func TestAdminLoginChecksServiceToken(t *testing.T) {
 
 	mesh.refuses(with(platformtest.Claims{"ref": "feature"}), generic)
 	if r := mesh.recorded("service/deploy", "admin.login", audit.Deny); !strings.Contains(r.Reason, `ref is "feature"`) {
-		t.Errorf("the audit log does not explain the refusal: %q", r.Reason)
+		t.Errorf("reason in the audit record = %q, want it to name the mismatched claim ref", r.Reason)
 	}
 
 	mesh.refuses(with(platformtest.Claims{"ref": "main", "aud": "https://" + nodetest.EchoHost}), generic)
@@ -305,7 +306,7 @@ func TestAdminLoginChecksServiceToken(t *testing.T) {
 	mesh.refuses(token, "already been used")
 	mesh.refuses(mesh.platform.Twin(token), "already been used")
 	if r := mesh.recorded("service/deploy", "admin.login", audit.Allow); r.Detail["vouched_for"] != platformtest.Subject {
-		t.Errorf("the record does not name the job: %v", r.Detail)
+		t.Errorf("detail of the login's audit record = %v, want vouched_for to be the job's subject", r.Detail)
 	}
 }
 

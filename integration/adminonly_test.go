@@ -50,6 +50,6 @@ func TestAdminOnlyEndsNoticeAndKeepsLogin(t *testing.T) {
 		"tokens: [{issuer: %q, ca: %q, claims: {ref: main}, admin_only: true}]}", mesh.platform.URL, mesh.platform.CA))
 	must.Do(t, job.write(), mesh.job(mesh.token()).write())
 	if warnings, checks := mesh.reports("administrative Service"); warnings+len(checks) > 0 {
-		t.Errorf("with admin_only: %d warnings and the checks %v", warnings, checks)
+		t.Errorf("with admin_only: got %d warnings and the doctor checks %v, want none", warnings, checks)
 	}
 }

@@ -132,7 +132,7 @@ func (a *ssoAdmin) hasEnded(why string) {
 	err := a.read()
 	wantErrorWith(a.t, err, why, adminlogin.Command)
 	if !fault.Is(err, fault.Unauthenticated) {
-		a.t.Errorf("the error is %v, want Unauthenticated", fault.KindOf(err))
+		a.t.Errorf("kind of the error from an ended session = %v, want Unauthenticated", fault.KindOf(err))
 	}
 }
 
@@ -157,7 +157,7 @@ func TestAdminSessionHasCurrentRoleAndNamesThePerson(t *testing.T) {
 	wantErrorWith(t, errorOfLogin(mesh.newLogin().Person(t.Context(), "mallory@example.com")), "has no role")
 	for _, action := range []string{"admin.login", "secret.set"} {
 		if by := mesh.recorded(ssoOwner, action, "").Actor; by.Subject != owner.Name || by.SessionID != owner.Session.ID {
-			t.Errorf("%s is recorded for %+v", action, by)
+			t.Errorf("actor in the audit record for %s = %+v, want the owner's name and session ID", action, by)
 		}
 	}
 
@@ -166,7 +166,7 @@ func TestAdminSessionHasCurrentRoleAndNamesThePerson(t *testing.T) {
 	wantErrorWith(t, owner.write(), "has the role operator")
 	wantErrorWith(t, awaitEnd(), "is in no group that has a role")
 	if listed := owner.sessions(); len(listed) != 1 || listed[0].Role != iapmeshv1.AdminRole_ADMIN_ROLE_OPERATOR {
-		t.Errorf("sessions: %v", listed)
+		t.Errorf("listed sessions = %v, want one with the role operator", listed)
 	}
 
 	// A session whose user has lost the role can still sign out, and it stays revoked when the role is
@@ -200,7 +200,7 @@ func TestAdminSessionEndsWithBlockAndCannotLiftIt(t *testing.T) {
 	mesh.Eventually("the follower refuses the blocked administrator", func() bool {
 		got, err := follower.GetStatus(t.Context(), anyNode)
 		if err == nil && !got.Status.WithoutLeader {
-			t.Error("the follower relayed the status after the block")
+			t.Error("the follower relayed the status to a blocked administrator, want the request refused")
 		}
 		return fault.Is(err, fault.Unauthenticated)
 	})
@@ -258,12 +258,12 @@ func TestAdminSessionEndsWithSCIMDeactivation(t *testing.T) {
 	mesh.deactivate(mesh.home, ssoOwner)
 	wantErrorWith(t, awaitEnd(), "it was revoked")
 	if !consoleWorks() {
-		t.Fatal("another user's console session has ended")
+		t.Fatal("deactivating the owner also ended the viewer's console session, want it to keep working")
 	}
 
 	mesh.deactivate(mesh.home, ssoViewer)
 	if consoleWorks() {
-		t.Error("the console session outlives the deactivation")
+		t.Error("the viewer's console session still works after the deactivation, want it ended")
 	}
 }
 
@@ -275,7 +275,7 @@ func TestAdminSessionBegunInPartitionEndsWithDeactivation(t *testing.T) {
 
 	consoleWorks := mesh.openConsole(adminlogin.New(mesh.Mesh, isolated), ssoOwner)
 	if !consoleWorks() {
-		t.Fatal("the console needs a leader for a sign-in")
+		t.Fatal("console sign-in failed on an isolated node, want it to work without a leader")
 	}
 	wantErrorWith(t, errorOfLogin(adminlogin.New(mesh.Mesh, isolated).Person(t.Context(), ssoViewer)),
 		"503", "use a stored profile")
@@ -302,7 +302,7 @@ func TestAdminSessionExpiresAndIsPruned(t *testing.T) {
 	wantErrorWith(t, err, "expired at", adminlogin.Command)
 
 	mesh.Drift(2 * time.Minute)
-	mesh.Eventually("the session's key is forgotten", func() bool {
+	mesh.Eventually("the expired session's key is pruned", func() bool {
 		return strings.Contains(mesh.use(&slow, nil).read().Error(), "no control node accepts the session")
 	})
 }
@@ -329,7 +329,7 @@ func TestAdminSessionWorksAtAggregatorsButNotAtProxies(t *testing.T) {
 	must.Do(t, search(aggregator))
 	wantErrorWith(t, search(proxy), "bad certificate")
 
-	mesh.Eventually("the search is recorded for the person", func() bool {
+	mesh.Eventually("the audit log attributes the search to the signed-in user", func() bool {
 		return len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "search", User: ssoOwner})) > 0
 	})
 
@@ -374,7 +374,7 @@ func TestAdminSessionAgainstEveryRPC(t *testing.T) {
 				case strings.Contains(got, "unknown service"):
 					notServed = append(notServed, name)
 				case !strings.Contains(got, "the account is blocked"):
-					t.Errorf("%s by a blocked owner: %s", name, got)
+					t.Errorf("%s called by a blocked owner: got %s, want \"the account is blocked\"", name, got)
 				case strings.Contains(call(viewer, method), "requires a stored profile"):
 					storedOnly = append(storedOnly, name)
 				}
@@ -386,9 +386,10 @@ func TestAdminSessionAgainstEveryRPC(t *testing.T) {
 	slices.Sort(storedOnly)
 	want := "ApproveKey ConfirmRestoration Deny EndWrites IssueAdmin RenewAdmin Restore"
 	if got := strings.Join(storedOnly, " "); got != want {
-		t.Errorf("only for stored profiles: %s, want %s", got, want)
+		t.Errorf("RPCs that require a stored profile = %s, want %s", got, want)
 	}
 	if !slices.Contains(notServed, "BeginAdminSession") || !slices.Contains(notServed, "RecoverOwner") {
-		t.Errorf("administrators can reach the RPCs of control nodes; not served: %v", notServed)
+		t.Errorf("RPCs not served to administrators = %v, want them to include BeginAdminSession and RecoverOwner",
+			notServed)
 	}
 }

@@ -65,7 +65,7 @@ func TestAgedMeshRecovers(t *testing.T) {
 			m.Confirm()
 			m.awaitServing(m.control)
 
-			t.Log("all nodes are lost, once for each snapshot")
+			t.Log("all nodes are lost, and each snapshot is restored into a new mesh")
 			m.edge.Stop()
 			m.restoreIntoNewMesh(last, "replacement-1")
 			m.restoreIntoNewMesh(first, "edge-1")
@@ -144,7 +144,7 @@ func (m *agingMesh) followWarnings() {
 	var warnings []*iapmeshv1.Warning
 	defer func() {
 		if m.t.Failed() {
-			m.t.Logf("the warnings on %s: %v", m.Now().Format(time.DateOnly), warnings)
+			m.t.Logf("last warnings, on the simulated date %s: %v", m.Now().Format(time.DateOnly), warnings)
 		}
 	}()
 

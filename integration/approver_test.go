@@ -26,7 +26,8 @@ func TestAnApproverConfirmsThatItIsThem(t *testing.T) {
 
 	back, err := bob.browser.SignIn(t.Context(), link, approver, mesh.Password(approver))
 	if err != nil || back.Request.URL.String() != request {
-		t.Fatalf("the button leads to %v: %v", back, err)
+		t.Fatalf("sign-in through the identity verification link: got response %v and error %v, want to return to the request's page",
+			back, err)
 	}
 	bob.opens(request).is(200, "Approve for", "!"+confirm)
 	bob.posts(request, "answer=approve").is(200, "The request from ana@example.com is approved")

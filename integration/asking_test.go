@@ -91,12 +91,12 @@ func (s seen) is(status int, texts ...string) seen {
 	}
 
 	if s.StatusCode != status {
-		s.t.Fatalf("%s: %s, want %d: %s", s.Request.URL, s.Status, status, body)
+		s.t.Fatalf("status of %s = %s, want %d: %s", s.Request.URL, s.Status, status, body)
 	}
 
 	for _, text := range texts {
 		if text, missing := strings.CutPrefix(text, "!"); strings.Contains(body, text) == missing {
-			s.t.Fatalf("%s: want %q (missing: %t) in %s", s.Request.URL, text, missing, body)
+			s.t.Fatalf("page %s: presence of the text %q = %t, want the opposite: %s", s.Request.URL, text, missing, body)
 		}
 	}
 	return s
@@ -180,7 +180,7 @@ func TestAccessRequestPages(t *testing.T) {
 	request, back := own+strings.TrimPrefix(waits.Request.URL.Path, "/.iapmesh/"), waits.Request.URL.String()
 	ana.opens(link).is(200, "Your request is waiting")
 	if message := told(waits.Request.URL.Path); strings.Contains(message, "confidential") {
-		t.Errorf("the chat is told the reason: %s", message)
+		t.Errorf("the webhook message contains the request's confidential reason, want it left out: %s", message)
 	}
 
 	// Only an approver other than the requester can decide, and only from the request's own page.
@@ -196,7 +196,7 @@ func TestAccessRequestPages(t *testing.T) {
 	page := bob.opens(request+"?answer=approve").is(200, "&lt;b&gt;confidential", "Approve for 1 hour 30 minutes",
 		"The tools restart", `value="approve-for-15m0s"`)
 	if policy := page.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "frame-ancestors 'none'") {
-		t.Errorf("other pages can show the buttons in a frame: %s", policy)
+		t.Errorf("Content-Security-Policy of the approval page = %q, want frame-ancestors 'none'", policy)
 	}
 	bob.posts(request, "answer=approve").is(200, "The request from ana@example.com is approved")
 	bob.posts(request, "answer=refuse").is(409, "Nothing was changed", "is approved", "End this access now")
@@ -204,14 +204,14 @@ func TestAccessRequestPages(t *testing.T) {
 
 	// After approval, Ana's page redirects back to the application, and never to another site.
 	if to := ana.opens(back).is(200, "You have access").Header.Get("Refresh"); to != "1; url="+admin {
-		t.Errorf("the page leads to %q, want %s", to, admin)
+		t.Errorf("Refresh header of the approved request's page = %q, want a redirect to %s", to, admin)
 	}
 
 	for _, rd := range []string{"https://evil.example/", "//evil.example/", "https://echo.localhost@evil.example/",
 		`https://echo.localhost/\evil.example`, "javascript:evil", "/evil"} {
 		page := ana.opens(request+"?rd="+url.QueryEscape(rd)).is(200, "You have access", "!evil")
 		if to := page.Header.Get("Refresh"); to != "" {
-			t.Errorf("rd=%s leads to %s", rd, to)
+			t.Errorf("with rd=%s, the Refresh header = %q, want no redirect", rd, to)
 		}
 	}
 
@@ -248,7 +248,7 @@ func TestAccessRequestPages(t *testing.T) {
 	// A webhook that fails does not lose the request.
 	setWebhook(t, mesh, chat.URL+"/gone")
 	second := ana.posts(form, "reason=again").is(200, "Your request is waiting").Request.URL.String()
-	mesh.Eventually("status warns", func() bool {
+	mesh.Eventually("the mesh's status warns that the webhook returned 404", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_WEBHOOK && strings.Contains(w.Text, "404")
 		})
@@ -272,7 +272,8 @@ func TestPortalAndConsoleShowTheTimeOfTheFirstApproval(t *testing.T) {
 	page := readPage(must.Get(bob.browser.SignIn(t.Context(), address, "bob@example.com",
 		mesh.Password("bob@example.com"))))
 	if !strings.Contains(page.text, "30 minutes granted by the first approver") {
-		t.Errorf("the console shows %s: %s", page.Status, page.text)
+		t.Errorf("console page of the request: status %s, text %q; want \"30 minutes granted by the first approver\"",
+			page.Status, page.text)
 	}
 
 	// The mesh has no third user with a group. Without the need for a second approver, bob's portal lists the

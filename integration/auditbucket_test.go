@@ -37,16 +37,16 @@ func TestBucketHasTheLogAndItsOutageRefusesNoUser(t *testing.T) {
 	first, _ := filepath.Glob(filepath.Join(store, "*", "*", "*.segment"))
 	eu.Start()
 	eu.AwaitReady()
-	mesh.Eventually("the first run has left the disk", func() bool {
+	mesh.Eventually("the first run's segment is removed from the local disk", func() bool {
 		return os.IsNotExist(os.Chtimes(first[0], time.Time{}, time.Now().Add(-2*time.Hour)))
 	})
 	if packs, _ := filepath.Glob(filepath.Join(store, "archive", "*", "*", "*.parquet")); signIns() == 0 || packs != nil {
-		t.Errorf("want the sign-in from the bucket; the disk has %v", packs)
+		t.Errorf("want the sign-in record to be served from the bucket, with no local archives; local archives = %v", packs)
 	}
 
 	storage.SetDown(true)
 	mesh.Drift(31 * time.Second) // advance past the next bucket listing
-	mesh.Eventually("status warns", func() bool {
+	mesh.Eventually("the mesh's status warns that the bucket is unavailable", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT_BUCKET && w.Subject == eu.NodeID() &&
 				strings.Contains(w.Text, "bucket s3://"+buckettest.Bucket)

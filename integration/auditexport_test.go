@@ -50,7 +50,7 @@ func TestNewAggregatorWarnsUntilItExportsItsRecords(t *testing.T) {
 			return strings.Contains(string(r.Record), "/before-the-export")
 		})
 	})
-	mesh.Eventually("status warns", func() bool {
+	mesh.Eventually("the mesh's status warns that the new aggregator lacks the export", func() bool {
 		return strings.Contains(exportWarning(mesh, diag.WarnAuditExportMissing), "lacks the audit export siem")
 	})
 
@@ -80,18 +80,18 @@ func TestStalledExportWarnsWithoutSecretsUntilItDelivers(t *testing.T) {
 	}, "eu-west")
 
 	var text string
-	mesh.Eventually("status warns", func() bool {
+	mesh.Eventually("the mesh's status warns that the export is stalled", func() bool {
 		if text = exportWarning(mesh, diag.WarnAuditExportStalled); text == "" {
 			mesh.Drift(5 * time.Second)
 		}
 		return strings.Contains(text, "waiting: send to "+siem.Listener.Addr().String())
 	})
 	if strings.Contains(text, "hunter2") {
-		t.Errorf("the warning quotes the URL: %s", text)
+		t.Errorf("the warning contains the secret from the export's URL, want it left out: %s", text)
 	}
 
 	up.Store(true)
-	mesh.Eventually("the warning is gone", func() bool {
+	mesh.Eventually("the warning about the stalled export is gone", func() bool {
 		return exportWarning(mesh, diag.WarnAuditExportStalled) == ""
 	})
 }

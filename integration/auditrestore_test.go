@@ -71,7 +71,7 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 
 	// A second restore of the same snapshot also drops the control node that the first restore created.
 	founderID := control.NodeID()
-	mesh.Eventually("the archive has the confirmation", func() bool {
+	mesh.Eventually("the archive has the audit record of the restore's confirmation", func() bool {
 		return slices.ContainsFunc(archive.Records(&iapmeshv1.QueryRequest{Node: founderID, Kind: "admin"}),
 			func(r *iapmeshv1.QueryResponse) bool { return bytes.Contains(r.Record, []byte("snapshot.confirm")) })
 	})
@@ -94,7 +94,7 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 	var proof *collect.Proof
 	mesh.Eventually("the log verifies once unknown ends are accepted", func() bool {
 		proof = prove()
-		t.Log(proof.Err)
+		t.Logf("result of verifying the audit log: %v", proof.Err)
 		for _, req := range proof.AcceptRequests("restored") {
 			resp, err := iapmeshv1.NewAuditLossServiceClient(leader).AcceptLoss(t.Context(), req)
 			if err != nil {
@@ -107,11 +107,13 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 
 	if proof.Forgotten[leftID] != "left-1" || proof.Forgotten[stoppedID] != "stopped-1" ||
 		proof.Forgotten[founderID] == "" {
-		t.Errorf("forgotten nodes: %v", proof.Forgotten)
+		t.Errorf("nodes that the restores dropped = %v, want left-1, stopped-1 and the first restore's control node",
+			proof.Forgotten)
 	}
 	for _, l := range proof.Losses {
 		if l.Node == leftID || (l.Node == stoppedID || l.Node == founderID) && l.ToRun != audit.EndOfLog {
-			t.Errorf("%s has lost %v", proof.Forgotten[l.Node], l)
+			t.Errorf("unexpected audit loss for %s: %v; want none for the node that left, and only an unknown end for the others",
+				proof.Forgotten[l.Node], l)
 		}
 	}
 }

@@ -25,7 +25,7 @@ func TestALostAuditLogWarnsUntilAnOwnerAcceptsIt(t *testing.T) {
 	mesh.Eventually("the sign-in is stored", func() bool {
 		return len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "sign_in"})) > 0
 	})
-	mesh.Eventually("the node knows that", func() bool { return only.Node().AuditLogEnd.GetStored() > 0 })
+	mesh.Eventually("the node's record says that its audit log is stored", func() bool { return only.Node().AuditLogEnd.GetStored() > 0 })
 
 	only.Stop()
 	if err := os.RemoveAll(filepath.Join(only.DataDir(), node.CollectDir)); err != nil {
@@ -55,7 +55,7 @@ func TestALostAuditLogWarnsUntilAnOwnerAcceptsIt(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	mesh.Eventually("the warning ends", func() bool { return !warns() })
+	mesh.Eventually("the warning about the lost records is gone", func() bool { return !warns() })
 }
 
 func TestKilledProxyWarnsUntilItsMissingEndIsAccepted(t *testing.T) {
@@ -63,7 +63,7 @@ func TestKilledProxyWarnsUntilItsMissingEndIsAccepted(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNode("px", "proxy")
 	id := proxy.NodeID()
-	mesh.Eventually("its log is stored", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
+	mesh.Eventually("the proxy's audit log is stored", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
 
 	mesh.Cut("px")
 	proxy.Stop()
@@ -82,7 +82,8 @@ func TestKilledProxyWarnsUntilItsMissingEndIsAccepted(t *testing.T) {
 	mesh.Eventually("status names the proxy", warns)
 	proof := scenario.ProveLog(t, mesh, id)
 	if proof.OK || len(proof.MissingEnds) != 1 {
-		t.Fatalf("missing ends %v: %v", proof.MissingEnds, proof.Err)
+		t.Fatalf("verification of the killed proxy's log: missing ends = %v, error = %v; want a failure with one missing end",
+			proof.MissingEnds, proof.Err)
 	}
 
 	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
@@ -91,5 +92,5 @@ func TestKilledProxyWarnsUntilItsMissingEndIsAccepted(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	mesh.Eventually("the warning ends", func() bool { return !warns() })
+	mesh.Eventually("the warning about the missing end is gone", func() bool { return !warns() })
 }

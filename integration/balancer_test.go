@@ -70,7 +70,7 @@ func withBalancerPort(mesh *nodetest.Mesh, balancer, settings string) string {
 func findingsAbout(t *testing.T, mesh *nodetest.Mesh, text string) (causes []string) {
 	t.Helper()
 	var checks []*iapmeshv1.Check
-	mesh.Eventually("doctor answers", func() bool {
+	mesh.Eventually("doctor returns its checks", func() bool {
 		checks = diagnose(t, mesh)
 		return len(checks) > 0
 	})
@@ -99,7 +99,7 @@ func TestDoctorFindsUntrustedHTTPBalancer(t *testing.T) {
 	awaitFinding(t, mesh, "trusted_proxies", "through "+balancer+": the load balancer at 127.0.0.1 forwards")
 
 	mesh.Apply(withBalancerPort(mesh, balancer, "trusted_proxies: [127.0.0.1/32]"))
-	mesh.Eventually("the finding is gone", func() bool { return len(findingsAbout(t, mesh, "trusted_proxies")) == 0 })
+	mesh.Eventually("doctor's finding about trusted_proxies is gone", func() bool { return len(findingsAbout(t, mesh, "trusted_proxies")) == 0 })
 }
 
 func TestDoctorFindsTCPBalancerThatHidesAddresses(t *testing.T) {
@@ -134,7 +134,7 @@ func TestBalancerInAllowedNetworkIsAWarning(t *testing.T) {
 	awaitWarnings(t, mesh, "rule Route/wiki: allow[0].ips matches every request that comes through 127.0.0.1")
 	awaitFinding(t, mesh, "trusted_proxies", "node eu-west-1: it gets requests with X-Forwarded-For from 127.0.0.1")
 	if status := get("/.iapmesh/client_address"); status != http.StatusNotFound {
-		t.Errorf("an anonymous request for the client address gets %d", status)
+		t.Errorf("status of an anonymous request for the client address = %d, want 404", status)
 	}
 
 	mesh.Apply(strings.Replace(mesh.Configuration(), "name: mesh\n", "name: mesh\ntrusted_proxies: [127.0.0.1/32]\n", 1) +

@@ -43,7 +43,8 @@ func TestRevocationWithoutLeaderKeepsItsSourceAcrossRestart(t *testing.T) {
 	home.Start()
 
 	if r := awaitChange(t, mesh, "revoke.user"); r.SourceIP != "127.0.0.1" || r.Detail["signed_at"] == "" {
-		t.Errorf("want the administrator's address, got %+v", r)
+		t.Errorf("audit record of the revocation = %+v, want the administrator's address 127.0.0.1 and a signed_at detail",
+			r)
 	}
 }
 
@@ -64,7 +65,7 @@ func TestRevocationRecordsNameTheUser(t *testing.T) {
 		"revoke.session": "user", "revoke.user": "value", "revocation.lift": "value",
 	} {
 		if d := awaitChange(t, mesh.Mesh, action).Detail; d["email"] != email || d[subjectIn] != ana.Subject {
-			t.Errorf("%s has the details %v", action, d)
+			t.Errorf("details of the audit record for %s = %v, want the user's email and subject", action, d)
 		}
 	}
 }
@@ -87,12 +88,12 @@ func TestAggregatorRecordsItsOwnRefusals(t *testing.T) {
 			return err
 		})
 	if !fault.Is(err, fault.Denied) {
-		t.Fatalf("an editor reads the audit log: %v", err)
+		t.Fatalf("Summarize called by a zone editor: got error %v, want Denied", err)
 	}
 
 	got := scenario.RefusalsUntil(t, mesh.Mesh, editor.Name, scenario.IsCall("AuditService/Summarize"))
 	if len(got) != 1 || got[0].Kind != audit.KindRefusals || got[0].Refusals.Count != 1 ||
 		got[0].SourceIP != "127.0.0.1" {
-		t.Errorf("want one refusal, got %+v", got)
+		t.Errorf("the editor's refusal records = %+v, want one record that counts one refusal from 127.0.0.1", got)
 	}
 }

@@ -26,16 +26,16 @@ func TestALeaderWithAWrongClockGivesUp(t *testing.T) {
 
 			wrong.Drift(off)
 
-			mesh.Eventually("another node leads, and says whose clock is wrong", func() bool {
+			mesh.Eventually("another node leads and warns about the former leader's clock", func() bool {
 				status, err := mesh.TryStatus()
 				return err == nil && slices.ContainsFunc(status.Warnings, func(a *iapmeshv1.Warning) bool {
 					return a.Kind == iapmeshv1.WarningKind_WARNING_KIND_CLOCK && a.Subject == wrong.NodeID()
 				})
 			})
 			if leader := mesh.Leader(); leader == wrong {
-				t.Errorf("%s still leads", wrong.Name)
+				t.Errorf("%s is still the leader despite its wrong clock, want another node", wrong.Name)
 			}
-			mesh.Eventually("it is not ready", func() bool { return strings.Contains(wrong.Unready(), "clock") })
+			mesh.Eventually("the former leader is unready because of its clock", func() bool { return strings.Contains(wrong.Unready(), "clock") })
 			ana.Get(wrong, nodetest.EchoHost, "/whoami") // the node may refuse the request, but must not sign Ana out
 
 			wrong.Drift(-off)

@@ -55,7 +55,7 @@ func TestMCPConsents(t *testing.T) {
 	revoke := func(token string) {
 		if resp, text := c.send(c.http, http.MethodPost, at.URL(nodetest.EchoHost, "/.iapmesh/oauth/revoke"),
 			url.Values{"token": {token}}.Encode(), "Content-Type", form); resp.StatusCode != http.StatusOK {
-			t.Errorf("revoke: %s %s", resp.Status, text)
+			t.Errorf("revoke a token: got %s with body %q, want 200", resp.Status, text)
 		}
 	}
 
@@ -67,11 +67,12 @@ func TestMCPConsents(t *testing.T) {
 			&iapmeshv1.ListSessionsRequest{Consents: true}, o...)
 		return err
 	}); err != nil || len(own) != 1 || len(list.Consents) != 1 {
-		t.Fatalf("the user sees %v, and administrators %v, %v", own, list, err)
+		t.Fatalf("consents on the user's page = %v, in ListSessions = %v (error: %v); want one in each", own, list, err)
 	}
 	if got := list.Consents[0]; got.Id != own[0] || got.Client != "http://127.0.0.1/callback" || got.Route != "mcp" ||
 		got.Email != "ana@example.com" {
-		t.Errorf("administrators see %v", got)
+		t.Errorf("consent in ListSessions = %v, want Ana's consent for the route mcp and the client http://127.0.0.1/callback",
+			got)
 	}
 
 	admin, console := mesh.Browser(), mesh.In("eu-west").Console("/sessions")
@@ -80,7 +81,7 @@ func TestMCPConsents(t *testing.T) {
 	}
 	_, shown := c.send(admin.Client, http.MethodGet, console, "", "Accept", "text/html")
 	if !strings.Contains(shown, `value="`+own[0]+`"`) || !strings.Contains(shown, "http://127.0.0.1/callback") {
-		t.Errorf("the console has no button for %s: %s", own[0], shown)
+		t.Errorf("the console's sessions page lacks the client or a revoke button for the consent %s: %s", own[0], shown)
 	}
 
 	// None of these attempts may revoke the first consent: a forged token, an unknown token, a cross-origin
@@ -97,7 +98,7 @@ func TestMCPConsents(t *testing.T) {
 	}
 	if _, text := c.send(bob.Client, http.MethodPost, page, "end="+own[0], "Content-Type", form, "Origin",
 		origin); !strings.Contains(text, "No client can") {
-		t.Errorf("another user reads: %s", text)
+		t.Errorf("page after Bob tried to end Ana's consent = %q, want it to say that he has no clients", text)
 	}
 
 	for by, end := range map[string]func(id string, tokens *oauth2.Token){
@@ -126,11 +127,11 @@ func TestMCPConsents(t *testing.T) {
 		<-waiting
 		ids := slices.DeleteFunc(listed(), func(id string) bool { return id == own[0] })
 		if len(ids) != 1 {
-			t.Fatalf("new consents: %v", ids)
+			t.Fatalf("new consents on the user's page = %v, want exactly one", ids)
 		}
 		end(ids[0], tokens)
 		if text := <-ended; !strings.Contains(text, "session_ended") {
-			t.Errorf("ended by %s, its open call gets %s", by, text)
+			t.Errorf("consent revoked by %s: response to its open call = %q, want session_ended", by, text)
 		}
 		mesh.Eventually("the access token is refused after "+by, func() bool {
 			resp, _ := c.call(at, "/mcp", "Authorization", "Bearer "+tokens.AccessToken)
@@ -138,12 +139,12 @@ func TestMCPConsents(t *testing.T) {
 		})
 		c.isRefused("ended by "+by, func() (*oauth2.Token, error) { return c.refresh(at, tokens) })
 		if got := listed(); !slices.Equal(got, own) {
-			t.Errorf("ended by %s, the user sees %v, want %v", by, got, own)
+			t.Errorf("consent revoked by %s: consents on the user's page = %v, want %v", by, got, own)
 		}
 	}
 
 	if resp, text := c.call(at, "/mcp", "Authorization", "Bearer "+kept.AccessToken); resp.StatusCode != http.StatusOK {
-		t.Errorf("the first client: %s %s", resp.Status, text)
+		t.Errorf("call with the first consent's token: got %s with body %q, want 200", resp.Status, text)
 	}
 	c.gets("the first client", func() (*oauth2.Token, error) { return c.refresh(at, kept) })
 	mesh.Eventually("the leader has recorded the disconnections", func() bool {

@@ -27,6 +27,6 @@ func TestDoctorNamesProxyWithConsoleCertificate(t *testing.T) {
 
 	if len(found) != 1 || !strings.HasPrefix(found[0].Nodes[0], "us-east/") ||
 		found[0].Result != iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED {
-		t.Errorf("want one notice about the proxy, got %v", found)
+		t.Errorf("doctor's checks about the console certificate = %v, want one notice about the proxy in us-east", found)
 	}
 }

@@ -11,7 +11,7 @@ import (
 func TestTheLeadIsHandedOver(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
-	mesh.Eventually("the leader is not quarantined", func() bool {
+	mesh.Eventually("quarantining the leader is refused", func() bool {
 		r := mesh.Leader()
 		_, err := r.TryQuarantine()
 		if err == nil { // the node had just lost the leadership, so undo and retry
@@ -25,7 +25,7 @@ func TestTheLeadIsHandedOver(t *testing.T) {
 	// from the current leader.
 	var first *nodetest.Region
 	var from, to string
-	mesh.Eventually("the lead is handed over", func() bool {
+	mesh.Eventually("the leadership is transferred to a follower", func() bool {
 		first = mesh.Leader()
 		second := mesh.Follower()
 		from, to = first.NodeID(), second.NodeID()
@@ -33,12 +33,12 @@ func TestTheLeadIsHandedOver(t *testing.T) {
 		return err == nil && resp.From == from && resp.Leader == to && mesh.Leader() == second
 	})
 
-	mesh.Eventually("to whom leads already nothing is handed", func() bool {
+	mesh.Eventually("a transfer to the current leader succeeds without a change", func() bool {
 		again, err := mesh.TryTransferLeadership(to)
 		return err == nil && again.Leader == to && again.From == to
 	})
 
-	mesh.Eventually("the record", func() bool {
+	mesh.Eventually("the audit log has the record of the transfer", func() bool {
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "admin"}) {
 			record, err := audit.Decode(r.Record)
 			if err != nil {
@@ -53,7 +53,7 @@ func TestTheLeadIsHandedOver(t *testing.T) {
 	})
 
 	mesh.AwaitVoters() // wait until the new leader has heard from all voters
-	mesh.Eventually("whoever led before is quarantined", func() bool {
+	mesh.Eventually("the former leader is quarantined", func() bool {
 		_, err := first.TryQuarantine()
 		if nodetest.RefusedAsLeader(err) {
 			_, _ = mesh.TryTransferLeadership(to) // the former leader was elected again
@@ -64,7 +64,7 @@ func TestTheLeadIsHandedOver(t *testing.T) {
 	})
 
 	// A transfer without a target must pick the third node, and never the quarantined one.
-	mesh.Eventually("the third leads", func() bool {
+	mesh.Eventually("the third node leads", func() bool {
 		resp, err := mesh.TryTransferLeadership("")
 		return err == nil && resp.Leader != to && resp.Leader != from
 	})

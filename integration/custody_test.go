@@ -35,12 +35,12 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 	var next *iapmeshv1.AuthorityStatus
 	for n := range 2 {
 		serial := mesh.RotateAuthority()
-		mesh.Eventually("the next authority issues", func() bool {
+		mesh.Eventually("the new CA is active and the previous one is retired", func() bool {
 			for _, region := range mesh.Regions()[:3] {
 				region.Serves(ana, http.StatusOK) // users must be served at every step of the rotation
 				for i, pin := range pins {
 					if _, err := presents(mesh, region, pin); err != nil {
-						t.Fatalf("rotation %d: a joiner that pins root %d: %v", n, i, err)
+						t.Fatalf("rotation %d: a joining node that pins root %d cannot connect: %v", n, i, err)
 					}
 				}
 			}
@@ -50,19 +50,20 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 			case i < 1:
 				return false // a newly elected leader's view may not have the new CA yet
 			case i != len(all)-1:
-				t.Fatalf("the newest is %s", all[len(all)-1].Authority.Serial)
+				t.Fatalf("serial of the newest CA = %s, want the serial that the rotation returned",
+					all[len(all)-1].Authority.Serial)
 			}
 			next = all[i]
 			return next.Authority.State == active && all[i-1].Authority.State == retired
 		})
 
 		pins = append(pins, [32]byte(next.Pin))
-		mesh.Eventually("every node has a certificate of it, and is known by any root", func() bool {
+		mesh.Eventually("every node has a certificate from the new CA that verifies against every root", func() bool {
 			for _, region := range mesh.Regions()[:3] {
 				for i, pin := range pins {
 					leaf, err := presents(mesh, region, pin)
 					if err != nil {
-						t.Fatalf("rotation %d: a joiner that pins root %d: %v", n, i, err)
+						t.Fatalf("rotation %d: a joining node that pins root %d cannot connect: %v", n, i, err)
 					}
 					if !slices.Equal(leaf.AuthorityKeyId, issuerKeyID(t, next)) {
 						return false
@@ -80,7 +81,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 	edge.Start() // this proxy was off during both rotations, and trusts only the first root
 	edge.AwaitReady()
 	edge.Serves(ana, http.StatusOK)
-	mesh.Eventually("the follower has a certificate of the newest", func() bool {
+	mesh.Eventually("the restarted proxy has a certificate from the newest CA", func() bool {
 		leaf, err := presents(mesh, edge, pins[2])
 		return err == nil && slices.Equal(leaf.AuthorityKeyId, issuerKeyID(t, next))
 	})
@@ -91,7 +92,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 	leader.AwaitReady()
 	for i, pin := range pins {
 		if _, err := presents(mesh, leader, pin); err != nil {
-			t.Errorf("after a restart, a joiner that pins root %d: %v", i, err)
+			t.Errorf("after the leader's restart, a joining node that pins root %d cannot connect: %v", i, err)
 		}
 	}
 	leader.Serves(ana, http.StatusOK)
@@ -109,7 +110,7 @@ func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
 		return alive
 	}
 
-	mesh.Eventually("everybody knows all", func() bool {
+	mesh.Eventually("every node sees all gossip members alive", func() bool {
 		// Each node sees four members: itself in its region's pool, and three nodes in the pool between regions.
 		return !slices.ContainsFunc(mesh.Regions(),
 			func(r *nodetest.Region) bool { return count(r.Members()) != 4 })
@@ -120,7 +121,7 @@ func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
 		mesh.Eventually("the gossip key is replaced", func() bool {
 			for _, region := range mesh.Regions() {
 				if members := region.Members(); count(members) != 4 || len(members) != 4 {
-					t.Fatalf("%s sees %v", region.Name, members)
+					t.Fatalf("gossip members at %s during the rotation = %v, want 4, all alive", region.Name, members)
 				}
 			}
 			ring := mesh.GossipRing()
@@ -130,7 +131,7 @@ func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
 	}
 
 	late := mesh.AddNode("late", "control", "proxy")
-	mesh.Eventually("a node that joins finds the others by the new key",
+	mesh.Eventually("a node that joins with the new gossip key sees all members",
 		func() bool { return count(late.Members()) == 5 })
 }
 

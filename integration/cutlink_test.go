@@ -88,7 +88,7 @@ func TestRestartedControlNodeIsReadyOnlyOnceCurrent(t *testing.T) {
 	voter.Start()
 	voter.AwaitReport()
 	if got := voter.Unready(); !strings.Contains(got, "has not yet caught up") {
-		t.Errorf("reasons = %q, want the node to be catching up", got)
+		t.Errorf("reasons that the restarted voter is unready = %q, want \"has not yet caught up\"", got)
 	}
 
 	heal()

@@ -32,7 +32,7 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 	denial := mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: ana.Subject, Block: true,
 		Reason: "left"})
 	if _, err := edge.Deny(append([]byte{1}, denial[1:]...)); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("a forged denial: %v", err)
+		t.Errorf("Deny with a forged denial: got error %v, want Unauthenticated", err)
 	}
 
 	got, err := edge.Deny(denial) // a proxy accepts the denial, so no control node is needed
@@ -41,7 +41,7 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 	}
 	edge.Serves(ana, http.StatusUnauthorized) // the denial takes effect immediately
 	if got.NodeName != "edge-1" || got.Region != "ap-south" {
-		t.Errorf("taken by %v", got)
+		t.Errorf("response to Deny = %v, want it accepted by edge-1 in ap-south", got)
 	}
 	mesh.In("ap-south").EventuallyRefuses(ana) // this node learns of the denial only through gossip
 
@@ -49,11 +49,11 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 		Reason: "stolen"})); err != nil {
 		t.Fatal(err)
 	}
-	mesh.Eventually("the stolen node serves nobody", func() bool {
+	mesh.Eventually("the stolen node refuses all requests", func() bool {
 		return bob.Poll(stolen, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
 	})
 	if !stolen.Running() {
-		t.Error("it has ended before the mesh has revoked it")
+		t.Error("the stolen node exited before its revocation was committed, want it to keep running")
 	}
 	edge.Serves(bob, http.StatusOK)
 
@@ -67,11 +67,11 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 	}
 	var removed *membership.RemovedError
 	if err := stolen.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeRevoked {
-		t.Errorf("the stolen node ended with %v, want that it was revoked", err)
+		t.Errorf("the stolen node exited with %v, want a RemovedError with the state revoked", err)
 	}
 
 	var committed *iapmeshv1.Revocation
-	mesh.Eventually("the mesh has committed it", func() bool {
+	mesh.Eventually("the mesh has committed the user's revocation", func() bool {
 		for _, r := range mesh.Revocations() {
 			if r.Revocation.Value == ana.Subject && r.Revision != nil {
 				committed = r.Revocation
@@ -80,7 +80,7 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 		return committed != nil
 	})
 	if !committed.Block || committed.By != "admin/root" || committed.Reason != "left" {
-		t.Errorf("committed: %v", committed)
+		t.Errorf("committed revocation = %v, want a block by admin/root with the reason \"left\"", committed)
 	}
 
 	for _, region := range all {
@@ -91,7 +91,7 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 	}
 
 	mesh.Unblock(ana.Subject)
-	mesh.Eventually("the same denial serves for nothing once the block was lifted", func() bool {
+	mesh.Eventually("replaying the denial after the block was lifted fails with Conflict", func() bool {
 		_, err := edge.Deny(denial)
 		return fault.Is(err, fault.Conflict) && strings.Contains(err.Error(), keyring.ErrLifted.Error())
 	})

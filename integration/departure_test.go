@@ -37,7 +37,7 @@ func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
 		browser := mesh.Browser()
 		var page *http.Response
 		var forms []dev.Form
-		mesh.Eventually("the password form", func() bool {
+		mesh.Eventually("the identity provider shows its password form", func() bool {
 			var err error
 			if page, err = browser.Get(t.Context(), edge.URL(nodetest.EchoHost, "/whoami")); err == nil {
 				forms, _ = dev.Forms(page)
@@ -59,11 +59,11 @@ func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
 	unused.Remove()
 	rotate()
 	if got := first(); got != http.StatusOK {
-		t.Errorf("after a departure, the sign-in ends with %d", got)
+		t.Errorf("status of a sign-in that began before a proxy was removed = %d, want 200", got)
 	}
 
 	mesh.RevokeNode("unused-1")
 	if got := second(); got != http.StatusBadRequest {
-		t.Errorf("after the revocation of the proxy that left, the sign-in ends with %d", got)
+		t.Errorf("status of a sign-in that began before the removed proxy was revoked = %d, want 400", got)
 	}
 }

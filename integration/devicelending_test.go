@@ -27,7 +27,7 @@ func TestLinkLendsNoDevice(t *testing.T) {
 	page := laptop.open(result)
 	m.wants("the laptop", page, http.StatusBadRequest, over)
 	if query := page.Request.URL.RawQuery; query != "" {
-		t.Errorf("the address bar shows %s", query)
+		t.Errorf("query of the laptop's final URL = %q, want none", query)
 	}
 	m.wants("the other computer with that result", private.open(result), http.StatusBadRequest, over)
 
@@ -68,7 +68,7 @@ func (m *deviceMesh) redeem(code, verifier, proof string) int {
 	}
 	form = url.Values{"session": {key["session"]}, "secret": {signins.RenewalSecret(key["key"], nodetest.EchoHost)}}
 	if status := m.post(nodetest.EchoHost, login.PathToken, form, &token); status != http.StatusOK {
-		m.t.Fatalf("a token: %d", status)
+		m.t.Fatalf("status of the token request = %d, want 200", status)
 	}
 	return m.Program("the command line", token["token"]).Get(m.home, nodetest.EchoHost, "/managed").StatusCode
 }
@@ -81,7 +81,7 @@ func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
 	codeOf := func(answer shown) string {
 		to, err := answer.Location()
 		if err != nil {
-			t.Fatalf("%s: %s", answer.Status, answer.text)
+			t.Fatalf("got %s with body %q, want a redirect with a code", answer.Status, answer.text)
 		}
 		return to.Query().Get("code")
 	}
@@ -91,13 +91,13 @@ func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
 	m.wants("the confirmation", page, http.StatusOK, "laptops/C1")
 	answer, form := laptop.submit(page, nil)
 	if answer.StatusCode != http.StatusTemporaryRedirect {
-		t.Fatalf("%s: the browser would not bring the form to the program", answer.Status)
+		t.Fatalf("status of the confirmation = %s, want 307 so that the browser posts the form to the CLI", answer.Status)
 	}
 	if got := m.redeem(codeOf(answer), verifier, ""); got != 0 {
-		t.Errorf("who has only the address with the code gets %d", got)
+		t.Errorf("status with a code that was redeemed without the proof = %d, want 0 (code refused)", got)
 	}
 	if got := m.redeem(codeOf(answer), verifier, form.Fields[login.ParamProof]); got != http.StatusOK {
-		t.Errorf("the program on the device gets %d", got)
+		t.Errorf("status for the CLI on the managed device = %d, want 200", got)
 	}
 	answer, _ = laptop.submit(page, map[string]string{login.ParamProof: ""})
 	m.wants("a form without the proof", answer, http.StatusBadRequest, "cannot be completed")
@@ -112,7 +112,7 @@ func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
 	verifier = oauth2.GenerateVerifier()
 	answer, _ = laptop.submit(laptop.open(m.commandLine(verifier, loopback)), nil)
 	if got := m.redeem(codeOf(answer), verifier, ""); got != http.StatusForbidden {
-		t.Errorf("a program that takes no form gets %d", got)
+		t.Errorf("status for a CLI that does not receive the proof form = %d, want 403", got)
 	}
 
 	withDevice()
@@ -121,10 +121,10 @@ func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
 	answer, _ = laptop.submit(page, nil)
 	pasted := regexp.MustCompile(`id="copy">([^@<]*)@`).FindStringSubmatch(answer.text)
 	if pasted == nil {
-		t.Fatalf("no code: %s", answer.text)
+		t.Fatalf("the page shows no code to paste: %s", answer.text)
 	}
 	if got := m.redeem(pasted[1], verifier, ""); got != http.StatusForbidden {
-		t.Errorf("a program with a pasted code gets %d", got)
+		t.Errorf("status for a CLI with a pasted code = %d, want 403", got)
 	}
 	m.wants("the browser after that", laptop.visit("/managed"), http.StatusOK, served)
 
@@ -163,7 +163,7 @@ func TestMCPClientGetsTheDeviceOnlyOnIt(t *testing.T) {
 		answer, _ := laptop.submit(page, map[string]string{"answer": "allow"})
 		to, err := answer.Location()
 		if err != nil {
-			t.Fatalf("%s: %s", answer.Status, answer.text)
+			t.Fatalf("got %s with body %q, want a redirect with a code", answer.Status, answer.text)
 		}
 		return func() (*oauth2.Token, error) {
 			return config.Exchange(c.context(), to.Query().Get("code"), oauth2.VerifierOption(c.verifier))
@@ -174,7 +174,7 @@ func TestMCPClientGetsTheDeviceOnlyOnIt(t *testing.T) {
 		t.Helper()
 		if _, text := c.call(m.home, "/mcp", "Authorization", "Bearer "+tokens.AccessToken); !strings.Contains(text,
 			want) {
-			t.Errorf("%s: want %q: %s", what, want, text)
+			t.Errorf("%s: want a response that contains %q, got %s", what, want, text)
 		}
 	}
 	refreshed := func(old *oauth2.Token) *oauth2.Token {

@@ -131,7 +131,7 @@ func (c *computer) open(address string) (page shown) {
 		const user = "ana@example.com"
 		resp, err := c.SignIn(c.mesh.t.Context(), address, user, c.mesh.Password(user))
 		if err != nil {
-			c.mesh.t.Log(err)
+			c.mesh.t.Logf("sign-in attempt failed, retrying: %v", err)
 			return false
 		}
 		page = readPage(resp)
@@ -162,7 +162,8 @@ func (c *computer) confirm(page shown) shown {
 	c.mesh.t.Helper()
 	link := confirmLink.FindStringSubmatch(page.text)
 	if link == nil {
-		c.mesh.t.Fatalf("%s at %s has no button: %s", page.Status, page.Request.URL, page.text)
+		c.mesh.t.Fatalf("the page (%s at %s) has no \"Verify your identity\" link: %s",
+			page.Status, page.Request.URL, page.text)
 	}
 	to, err := page.Request.URL.Parse(link[1])
 	if err != nil {
@@ -180,7 +181,7 @@ func (c *computer) until(text, address string) string {
 	page := c.open(address)
 	to, err := page.Location()
 	if err != nil {
-		c.mesh.t.Fatalf("%s does not lead to %s: %s: %s", address, text, page.Status, page.text)
+		c.mesh.t.Fatalf("%s does not redirect to a URL that contains %q; got %s: %s", address, text, page.Status, page.text)
 	}
 	return to.String()
 }
@@ -191,12 +192,13 @@ func (c *computer) submit(page shown, fields map[string]string) (answer shown, s
 	c.mesh.t.Helper()
 	forms, err := dev.Forms(page.Response)
 	if err != nil || len(forms) != 1 {
-		c.mesh.t.Fatalf("%s: %d forms: %v: %s", page.Request.URL, len(forms), err, page.text)
+		c.mesh.t.Fatalf("the page %s has %d forms, want exactly one (error: %v): %s",
+			page.Request.URL, len(forms), err, page.text)
 	}
 
 	c.stopAt = "code="
 	defer func() { c.stopAt = "" }()
-	c.mesh.Eventually("the form is taken", func() bool {
+	c.mesh.Eventually("the form is submitted without a server error", func() bool {
 		resp, err := c.Submit(c.mesh.t.Context(), page.Response, forms[0], fields)
 		if err != nil {
 			return false
@@ -223,7 +225,7 @@ func (m *deviceMesh) post(host, path string, form url.Values, into *map[string]s
 		"Content-Type", "application/x-www-form-urlencoded")
 	if resp.StatusCode == http.StatusOK {
 		if err := json.Unmarshal([]byte(text), into); err != nil {
-			m.t.Fatalf("%s: %v", text, err)
+			m.t.Fatalf("decode the response %q: %v", text, err)
 		}
 	}
 	return resp.StatusCode

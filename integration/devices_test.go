@@ -42,7 +42,7 @@ func TestDeviceIsShownOnceAndCountsInEveryRegion(t *testing.T) {
 	laptop.open(m.home.URL(nodetest.FinanceHost, "/"))
 	laptop.open(m.home.URL(nodetest.SignInHost, "/"))
 	if n := laptop.prompts.Load(); n != 1 {
-		t.Errorf("the browser was asked for a certificate %d times", n)
+		t.Errorf("the browser was asked for a certificate %d times, want 1", n)
 	}
 
 	// A step-up is a new sign-in, so it checks the device again even though it only asks for MFA.
@@ -50,7 +50,7 @@ func TestDeviceIsShownOnceAndCountsInEveryRegion(t *testing.T) {
 	m.wants("without a second factor", page, http.StatusForbidden, "step_up=mfa\"")
 	m.wants("after the button", laptop.confirm(page), http.StatusOK, "/both?x")
 	if n := laptop.prompts.Load(); n != 2 {
-		t.Errorf("after a second sign-in, the browser was asked %d times", n)
+		t.Errorf("after the step-up, the browser was asked for a certificate %d times, want 2", n)
 	}
 
 	m.Eventually("the records of the sign-in and of a decision name the device", func() bool {
@@ -103,7 +103,7 @@ func TestOnlyACertificateOfTheAuthorityMakesADevice(t *testing.T) {
 	c := m.computer(m.issue(m.laptops, "C1"))
 	c.visit("/whoami")
 	if n := c.prompts.Load(); n != 0 {
-		t.Errorf("a route without devices has caused %d prompts", n)
+		t.Errorf("a route without a device rule caused %d certificate prompts, want 0", n)
 	}
 	m.wants("a laptop, after the button", c.confirm(c.visit("/managed?x")), http.StatusOK, "/managed?x")
 	m.wants("the page for trials", c.open(m.home.DeviceURL()), http.StatusOK, "laptops/C1")
@@ -141,12 +141,14 @@ func TestListenerForDevicesIsTheSameForEveryHandshake(t *testing.T) {
 	for _, name := range []string{nodetest.DeviceHost, nodetest.DeviceHost, nodetest.EchoHost, "other.example", ""} {
 		asked, state := shake(listen.Device, name)
 		if asked == nil || len(asked.AcceptableCAs) != 2 || state.DidResume || state.NegotiatedProtocol == "h2" {
-			t.Errorf("%q: asked %v, resumed %t, %s", name, asked, state.DidResume, state.NegotiatedProtocol)
+			t.Errorf("device listener with server name %q: certificate request = %v, resumed = %t, protocol = %q; want a request that names 2 CAs, no resumption, and no h2",
+				name, asked, state.DidResume, state.NegotiatedProtocol)
 		}
 	}
 	for _, name := range []string{nodetest.DeviceHost, nodetest.SignInHost, nodetest.EchoHost} {
 		if asked, _ := shake(listen.Proxy, name); asked != nil {
-			t.Errorf("%s: the port for users asks for a certificate", name)
+			t.Errorf("server name %s: the proxy listener requests a client certificate, want only the device listener to",
+				name)
 		}
 	}
 
@@ -177,7 +179,8 @@ func TestNoHeaderMakesADevice(t *testing.T) {
 	program := &mcpClient{t: t, mesh: m.Mesh}
 	resp, page := program.send(m.computer(nil).Client, http.MethodGet, m.home.DeviceURL(), "", headers...)
 	if resp.StatusCode != http.StatusForbidden || !strings.Contains(page, "showed no certificate") {
-		t.Errorf("%s: %s", resp.Status, page)
+		t.Errorf("device check with a certificate only in headers: got %s, want 403 with \"showed no certificate\": %s",
+			resp.Status, page)
 	}
 }
 
@@ -206,7 +209,7 @@ func TestRevokedDeviceFailsTheCheck(t *testing.T) {
 	revoke(false)
 	m.wants("after a revocation", lost.visit("/managed"), http.StatusOK, served)
 	if a, b := lost.prompts.Load(), other.prompts.Load(); a != 2 || b != 1 {
-		t.Errorf("the revoked laptop was checked %d times, the other one %d times", a, b)
+		t.Errorf("the revoked laptop was checked %d times and the other laptop %d times, want 2 and 1", a, b)
 	}
 
 	revoke(true)
@@ -231,7 +234,7 @@ func TestRevokedDeviceFailsTheCheck(t *testing.T) {
 	}
 	list.Store(&der)
 	m.trust(m.laptops, "crl_url: "+lists.URL+"/now.crl")
-	m.Eventually("the list is there", func() bool { return third.open(m.home.DeviceURL()).StatusCode == http.StatusOK })
+	m.Eventually("the mesh has fetched the CRL", func() bool { return third.open(m.home.DeviceURL()).StatusCode == http.StatusOK })
 	m.wants("on the list", other.confirm(other.visit("/managed")), http.StatusForbidden, blocked)
 	m.wants("not on the list", third.confirm(third.visit("/managed")), http.StatusOK, served)
 }
@@ -262,7 +265,7 @@ func TestLeaderFollowsDeltaCRLOfCertificateShownToAnotherNode(t *testing.T) {
 		}
 		der, err := m.laptops.SignCRL(list)
 		if err != nil {
-			t.Error(err)
+			t.Errorf("sign the CRL: %v", err)
 		}
 		_, _ = w.Write(der)
 	}))

@@ -29,7 +29,7 @@ func diagnose(t *testing.T, mesh *nodetest.Mesh) (checks []*iapmeshv1.Check) {
 		checks = resp.GetChecks()
 		return err
 	}); err != nil {
-		t.Log(err)
+		t.Logf("Diagnose failed: %v", err)
 	}
 	return checks
 }
@@ -40,7 +40,7 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 	eu, us := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true})
 	if used := mesh.Status().Compatibility.String(); !strings.Contains(used, "dial-out") {
-		t.Errorf("the feature is not in use: %s", used)
+		t.Errorf("compatibility status = %s, want it to list the feature dial-out", used)
 	}
 
 	connects := func(nodes uint32) {
@@ -59,11 +59,11 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 	ana := eu.SignIn("ana@example.com")
 	for _, region := range []*nodetest.Region{eu, us} {
 		if echo := region.EventuallyServes(ana); echo.ServedBy != "plant" {
-			t.Errorf("%s: a node of region %q has connected to the application", region.Name, echo.ServedBy)
+			t.Errorf("request through %s reached the application from region %q, want \"plant\"", region.Name, echo.ServedBy)
 		}
 	}
 
-	mesh.Eventually("it has decided again", func() bool {
+	mesh.Eventually("the dial-out proxy has recorded its own decision for the forwarded request", func() bool {
 		return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision"}),
 			func(r *iapmeshv1.QueryResponse) bool {
 				d := scenario.Decode(t, r)
@@ -72,7 +72,7 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 	})
 
 	awaitWarnings(t, mesh)
-	mesh.Eventually("doctor has checked the upstream from there, and the connections", func() bool {
+	mesh.Eventually("doctor has checked the upstream and the connections from the dial-out proxy", func() bool {
 		var ok []string
 		for _, c := range diagnose(t, mesh) {
 			if slices.Contains(c.Nodes, "plant/plant-1") && c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK {
@@ -96,11 +96,11 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("the stream goes on after the revocation of the proxy")
+		t.Error("the stream stays open after the dial-out proxy was revoked, want it closed")
 	}
 	_ = plant.AwaitEnd()
 	if status := ana.Poll(eu, nodetest.EchoHost, "/"); status != http.StatusBadGateway {
-		t.Errorf("after the revocation: %d", status)
+		t.Errorf("status after the dial-out proxy was revoked = %d, want 502", status)
 	}
 }
 
@@ -150,7 +150,7 @@ func BenchmarkBehindNAT(b *testing.B) {
 					for range each {
 						res, err := clients[name].Get(urls[name])
 						if err != nil || res.StatusCode != http.StatusOK {
-							b.Errorf("%s: %v, %v", name, res, err)
+							b.Errorf("request on the %s path: got response %v and error %v, want 200", name, res, err)
 							return
 						}
 						_, _ = io.Copy(io.Discard, res.Body)

@@ -59,14 +59,14 @@ func TestALeaderWhoseDiskHangsIsReplacedAndEnds(t *testing.T) {
 	other.EventuallyRefuses(bob)
 
 	if err := old.StopWithHangingDisk(); err == nil || !strings.Contains(err.Error(), old.DataDir()) {
-		t.Errorf("the node ended with %v; want an error that names its disk", err)
+		t.Errorf("the node with the stalled disk exited with %v, want an error that names its data directory", err)
 	}
 
 	listen := old.Config().Listen
 	for _, address := range []string{listen.Mesh, listen.Proxy, listen.Gossip, listen.Ops} {
 		if c, err := net.Dial("tcp", address); err == nil {
 			c.Close()
-			t.Errorf("%s is still open", address)
+			t.Errorf("the listener %s still accepts connections after the node stopped", address)
 		}
 	}
 }
@@ -87,7 +87,7 @@ func TestALeaderWhoseSpoolHangsStepsDownAndComesBack(t *testing.T) {
 	for r, folder := range map[*nodetest.Region]string{old: identity.SpoolDir, follower: node.RaftDir} {
 		awaitWarning(mesh, r, hangs(r, folder))
 		if why := r.Unready(); !strings.Contains(why, hangs(r, folder)) {
-			t.Errorf("/readyz of %s says %q", r.Name, why)
+			t.Errorf("/readyz of %s = %q, want it to report the stalled disk", r.Name, why)
 		}
 		mesh.Eventually(r.Name+" refuses its users", func() bool {
 			return ana.Poll(r, nodetest.EchoHost, "/whoami") == http.StatusServiceUnavailable
@@ -130,7 +130,7 @@ func TestNodesWithoutAVoteWhoseDisksHang(t *testing.T) {
 	awaitWarning(mesh, aggregator, hangs(aggregator, node.CollectDir))
 	home.Serves(ana, http.StatusOK) // the audit records wait in the spool
 	if why := aggregator.Unready(); !strings.Contains(why, hangs(aggregator, node.CollectDir)) {
-		t.Errorf("/readyz of the aggregator says %q", why)
+		t.Errorf("/readyz of the aggregator = %q, want it to report the stalled disk", why)
 	}
 
 	for _, repair := range repairs {
@@ -139,6 +139,6 @@ func TestNodesWithoutAVoteWhoseDisksHang(t *testing.T) {
 	aggregator.AwaitReady()
 
 	if _, removed := errors.AsType[*membership.RemovedError](proxy.AwaitEnd()); !removed {
-		t.Errorf("the revoked proxy ended with %v", proxy.AwaitEnd())
+		t.Errorf("the revoked proxy exited with %v, want a RemovedError", proxy.AwaitEnd())
 	}
 }

@@ -49,7 +49,7 @@ func TestEditorLogin(t *testing.T) {
 	editor.isOnlyEditorOf("shop", "wiki")
 	job.isOnlyEditorOf("shop")
 	if d := mesh.recorded(person, "admin.login", audit.Allow).Detail; d["role"] != "editor" || d["zones"] != "shop, wiki" {
-		t.Errorf("the login's record has %v", d)
+		t.Errorf("details of the login's audit record = %v, want the role editor and the zones \"shop, wiki\"", d)
 	}
 
 	_, err := profile.Unary(ctx, mesh.stored().client, iapmeshv1.AdminServiceClient.IssueAdmin,
@@ -60,13 +60,14 @@ func TestEditorLogin(t *testing.T) {
 	// A viewer who is also a zone editor has both rights. After losing the viewer role, only the zone remains.
 	consoleWorks := mesh.openConsole(mesh.newLogin(), ssoViewer)
 	if s := viewer.sessions(); len(s) != 3 || len(s[1].Zones) != 1 || !consoleWorks() {
-		t.Errorf("a viewer with a zone sees %v, or cannot open the console", s)
+		t.Errorf("a viewer who edits a zone lists the sessions %v; want 3 sessions, one zone for the viewer, and a working console",
+			s)
 	}
 
 	mesh.SetConsoleRoles(roles)
 	viewer.isOnlyEditorOf("shop")
 	if consoleWorks() {
-		t.Error("a demoted viewer can still open the console")
+		t.Error("the console still accepts a user who lost the viewer role, want it refused")
 	}
 	_, err = mesh.newLogin().Confirm(ctx, mesh.home.Console("/"), ssoViewer)
 	wantErrorWith(t, err, "403", "Zone editors cannot use the console", "the zone shop", "iapmesh admin login")

@@ -56,7 +56,7 @@ func allProtocols(t *testing.T) (all []string) {
 	}
 
 	if !slices.Contains(all, peer.ProtoRaft) || !slices.Contains(all, peer.ProtoAdmin) {
-		t.Fatalf("protocols: %q", all)
+		t.Fatalf("protocols found in cluster/peer = %q, want them to include the Raft and admin protocols", all)
 	}
 	return all
 }
@@ -125,14 +125,16 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 			_, needed := neededBySites[proto]
 			c, err := d.Dial(t.Context(), proto, control, "")
 			if (err == nil) != needed {
-				t.Fatalf("%s, %s: %v", caller.Name, proto, err)
+				t.Fatalf("%s dials the protocol %s through the entrance: got error %v, want success = %v",
+					caller.Name, proto, err, needed)
 			}
 			if err != nil {
 				continue
 			}
 			_, err = c.Read(make([]byte, 1)) // in each of these protocols, the server either sends first or rejects the client certificate
 			if (err == nil) != (caller == plant || proto == peer.ProtoJoin) {
-				t.Errorf("%s, %s: %v", caller.Name, proto, err)
+				t.Errorf("%s reads from the protocol %s through the entrance: got error %v, want success only for the dial-out site or the join protocol",
+					caller.Name, proto, err)
 			}
 			c.Close()
 		}
@@ -152,13 +154,15 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 			err := callEmpty(t.Context(), conn, method)
 			refused := notForEntrance(err) || status.Code(err) == codes.Unimplemented
 			if refused == slices.Contains(neededBySites[proto], strings.TrimPrefix(method, "/iapmesh.v1.")) {
-				t.Errorf("%s, %s: %v", proto, method, err)
+				t.Errorf("protocol %s, RPC %s through the entrance: got error %v, want it refused exactly if neededBySites does not list it",
+					proto, method, err)
 			}
 		}
 		if proto == peer.ProtoJoin {
 			resp, err := iapmeshv1.NewEnrollServiceClient(conn).Locate(t.Context(), &iapmeshv1.LocateRequest{})
 			if err != nil || strings.Contains(resp.String(), eu.API()) {
-				t.Errorf("locate: %v, %v", resp, err)
+				t.Errorf("Locate through the entrance = %v, %v; want success without the control node's internal address",
+					resp, err)
 			}
 		}
 	}
@@ -172,7 +176,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 	}
 	defer c.Close()
 	if _, err := enroll.MembershipStatus(t.Context(), c, id.NodeID, id.NodeKey()); !notForEntrance(err) {
-		t.Errorf("the status of a public proxy: %v", err)
+		t.Errorf("MembershipStatus of a public proxy through the entrance: got error %v, want ErrNotForEntrance", err)
 	}
 
 	if c, err = d.Dial(t.Context(), peer.ProtoJoin, control, ""); err != nil {
@@ -185,7 +189,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 	signature, _ := keyring.SignDenialReport(id.NodeKey(), [32]byte(ekm), body)
 	if _, err := iapmeshv1.NewRestorationServiceClient(conn).ReportDenials(t.Context(),
 		&iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature}); !notForEntrance(err) {
-		t.Errorf("the denials of a public proxy: %v", err)
+		t.Errorf("ReportDenials by a public proxy through the entrance: got error %v, want ErrNotForEntrance", err)
 	}
 
 	secret, err := keyring.ParseSecret(mesh.BootstrapKey())
@@ -206,16 +210,17 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 	}
 
 	if err := join(iapmeshv1.Role_ROLE_PROXY, &iapmeshv1.Addresses{Mesh: "127.0.0.1:1"}); !notForEntrance(err) {
-		t.Errorf("the join of a proxy without dial_out: %v", err)
+		t.Errorf("join of a proxy without dial_out through the entrance: got error %v, want ErrNotForEntrance", err)
 	}
 	if err := join(iapmeshv1.Role_ROLE_CONTROL, &iapmeshv1.Addresses{DialOut: true}); err == nil {
-		t.Error("a control node has joined")
+		t.Error("a control node joined through the entrance, want the join refused")
 	}
 
 	joinID, nodeKey, sessionKey = [16]byte(id.JoinID), id.NodeKey(), id.SessionKey()
 	err = join(iapmeshv1.Role_ROLE_PROXY, &iapmeshv1.Addresses{DialOut: true})
 	if err == nil || !strings.Contains(err.Error(), "without dial_out") {
-		t.Errorf("a public proxy repeats its join: %v", err)
+		t.Errorf("a public proxy repeats its join through the entrance: got error %v, want one that says \"without dial_out\"",
+			err)
 	}
 
 	// Only a public proxy, which users connect to, may tell a control node the source address of a tunnelled
@@ -229,7 +234,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 		_, sent := c.Write([]byte("\x0b192.0.2.1:1"))
 		_, read := c.Read(make([]byte, 1))
 		if err := errors.Join(sent, read); (err == nil) != (caller == us) {
-			t.Errorf("%s states an address: %v", caller.Name, err)
+			t.Errorf("%s sends a client address: got error %v, want success only for the public proxy", caller.Name, err)
 		}
 		c.Close()
 	}

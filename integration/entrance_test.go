@@ -65,7 +65,7 @@ func startWayOut(t *testing.T, proxies ...*nodetest.Region) (url string) {
 
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method != http.MethodConnect || r.Host != "sites.test:443" {
-			t.Errorf("the HTTP proxy got %s %s", r.Method, r.Host)
+			t.Errorf("the HTTP proxy got the request %s %s, want CONNECT sites.test:443", r.Method, r.Host)
 			return
 		}
 		for _, backend := range backends {
@@ -93,7 +93,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 
 	check := func(pin [32]byte) error { return node.CheckEntrance(t.Context(), "sites.test", pin, env) }
 	if err := check(mesh.BootstrapPin()); err == nil || !strings.Contains(err.Error(), "it is disabled") {
-		t.Errorf("before Settings name it: %v", err)
+		t.Errorf("CheckEntrance before Settings enable the entrance: got error %v, want \"it is disabled\"", err)
 	}
 
 	key := mesh.IssueKey("plant", func(r *iapmeshv1.IssueKeyRequest) {
@@ -105,10 +105,10 @@ func TestASiteNeedsOneName(t *testing.T) {
 	mesh.Apply(config)
 
 	if used := mesh.Status().Compatibility.String(); !strings.Contains(used, `"entrance"`) {
-		t.Errorf("the feature is not in use: %s", used)
+		t.Errorf("compatibility status = %s, want it to list the feature \"entrance\"", used)
 	}
 	if right, other := check(mesh.BootstrapPin()), check([32]byte{1}); right != nil || other == nil {
-		t.Errorf("with a key of this mesh: %v; of another: %v", right, other)
+		t.Errorf("CheckEntrance with this mesh's pin = %v, with another pin = %v; want success and an error", right, other)
 	}
 
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: key, DialOut: true, Entrance: "sites.test",
@@ -116,7 +116,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 	ana := eu.SignIn("ana@example.com")
 	for _, region := range []*nodetest.Region{eu, first, second} {
 		if echo := region.EventuallyServes(ana); echo.ServedBy != "plant" {
-			t.Errorf("%s: a node of region %q has connected to the application", region.Name, echo.ServedBy)
+			t.Errorf("request through %s reached the application from region %q, want \"plant\"", region.Name, echo.ServedBy)
 		}
 	}
 
@@ -131,10 +131,10 @@ func TestASiteNeedsOneName(t *testing.T) {
 	})
 
 	if got := mesh.Node("plant-1").Report.GetDialOut().GetEntrance(); got != "sites.test:443" {
-		t.Errorf("it reports the entrance %q", got)
+		t.Errorf("entrance that the site reports = %q, want sites.test:443", got)
 	}
 	if got := first.Metrics(); !regexp.MustCompile(`iapmesh_entrance_connections\{caller="site"\} [1-9]`).MatchString(got) {
-		t.Error("the proxy at the entrance counts no connection of a site")
+		t.Error("the metric iapmesh_entrance_connections of the first proxy counts no site connection, want at least one")
 	}
 
 	mesh.Eventually("doctor has checked the entrance from the site", func() bool {
@@ -165,20 +165,20 @@ func TestASiteNeedsOneName(t *testing.T) {
 			return net.Dial("tcp", eu.Config().Listen.Proxy)
 		}).Do(req)
 		if err != nil || resp.StatusCode != http.StatusOK {
-			t.Errorf("the request that passed through the proxy: %v, %v", resp, err)
+			t.Errorf("the in-flight request through the stopping proxy: got response %v and error %v, want 200", resp, err)
 		}
 	})
 
 	<-arrived
 	running.Go(first.Stop)
-	mesh.Eventually("the site has come to the second proxy", func() bool {
+	mesh.Eventually("the site has connected to the second proxy", func() bool {
 		return strings.Contains(second.Metrics(), `iapmesh_entrance_connections{caller="site"}`)
 	})
 	free()
 	running.Wait()
 
 	if calls.Load() != 1 {
-		t.Errorf("the application got the request %d times", calls.Load())
+		t.Errorf("the application got the request %d times, want 1", calls.Load())
 	}
 	mesh.ApplyWithoutWaiting(config) // do not wait, because the first proxy is stopped
 
@@ -190,7 +190,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 
 	plant.Stop()
 	if err := plant.Leave(t.Context()); err != nil {
-		t.Errorf("leave: %v", err)
+		t.Errorf("the site leaves the mesh through the entrance: %v", err)
 	}
 }
 
@@ -239,7 +239,7 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 	without := strings.Replace(config, "entrance: "+name+"\n", "", 1)
 	for yaml, warns := range map[string]bool{config: false, without: true} {
 		if got := warningsOf(t, mesh, yaml); strings.Contains(got, "These proxies dial out: plant") != warns {
-			t.Errorf("want a warning of the site only without the entrance: %q", got)
+			t.Errorf("warnings of the dry run = %q, want a warning about the dial-out site = %v", got, warns)
 		}
 	}
 
@@ -247,10 +247,10 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("the stream goes on")
+		t.Error("the stream stays open after the entrance was disabled, want it closed")
 	}
 
-	mesh.Eventually("status names the cause", func() bool {
+	mesh.Eventually("the mesh's status warns that the site's tunnel endpoint is disabled", func() bool {
 		mesh.Drift(time.Second)
 		status, _ := mesh.TryStatus()
 		return slices.ContainsFunc(status.GetWarnings(), func(w *iapmeshv1.Warning) bool {
@@ -290,13 +290,13 @@ func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
 		err = eager()
 	}
 	if err == nil || !strings.Contains(err.Error(), "too many attempts") {
-		t.Fatalf("a caller that asks without a pause: %v", err)
+		t.Fatalf("after up to 1000 calls from one address: got error %v, want \"too many attempts\"", err)
 	}
 
 	other := from("198.51.100.7")
 	for i := range 20 { // another caller still has its whole burst allowance
 		if err := other(); err != nil {
-			t.Fatalf("call %d of another caller at the same proxy: %v", i+1, err)
+			t.Fatalf("call %d from another address at the same proxy: got error %v, want success", i+1, err)
 		}
 	}
 }

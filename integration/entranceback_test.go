@@ -22,5 +22,5 @@ func TestASiteFindsARestoredMeshAtTheEntrance(t *testing.T) {
 	eu.Start()
 	mesh.Confirm() // waits until the site has reported its denials
 
-	mesh.Eventually("the site serves", func() bool { return eu.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
+	mesh.Eventually("the site serves requests again", func() bool { return eu.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
 }

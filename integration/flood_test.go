@@ -19,7 +19,7 @@ func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
 	ana := edge.SignIn("ana@example.com")
 	ana.SignOut(edge)
 
-	mesh.Eventually("the record of the sign-out, which names the user of the session's token", func() bool {
+	mesh.Eventually("the audit log has the sign-out, with the user from the session's token", func() bool {
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "revocation"}) {
 			if d := scenario.Decode(t, r).Detail; d["action"] == "revoke.session" && d["reason"] == "signed out" &&
 				d["user"] == ana.Subject {
@@ -42,6 +42,6 @@ func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
 			return nil
 		})
 	if !fault.Is(err, fault.Exhausted) {
-		t.Errorf("%d calls were taken, then %v", taken, err)
+		t.Errorf("after %d accepted calls: got error %v, want Exhausted", taken, err)
 	}
 }

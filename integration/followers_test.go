@@ -73,10 +73,10 @@ func TestProxyAcceptsSessionsWithoutHearingOfPromotion(t *testing.T) {
 	other.Stop()
 	copied := readCopy(t, other)
 	if key := copied.SigningKeys[activeSessionKey(t, mesh, holderID)]; key.State != keyring.SigningAnnounced {
-		t.Errorf("the other proxy was told that the holder's new key is %s", key.State)
+		t.Errorf("state of the holder's new key in the other proxy's copy = %s, want it still announced", key.State)
 	}
 	if features := copied.Nodes[holderID].Features; slices.ContainsFunc(features, feature.HiddenFromFollowers) {
-		t.Errorf("the other proxy received the features %v", features)
+		t.Errorf("the holder's features in the other proxy's copy = %v, want none that are hidden from followers", features)
 	}
 }
 
@@ -111,21 +111,21 @@ func TestRestoreCollectsRevocationsFromFilteredCopy(t *testing.T) {
 	})
 
 	restoreNewMesh(mesh.In("eu-west"), saved)
-	mesh.Eventually("the witness has reported", func() bool { return mesh.Pending().Revoked.GetUsers() == 1 })
+	mesh.Eventually("the witness has reported the revoked user to the restored mesh", func() bool { return mesh.Pending().Revoked.GetUsers() == 1 })
 	mesh.Confirm("holder-1")
 	awaitSignIn(mesh, witness)
 	blocks(t, mesh, witness, "bob@example.com")
 
 	record := stolen.Node()
 	if record.State != iapmeshv1.NodeState_NODE_STATE_REVOKED {
-		t.Errorf("the stolen node is %s", record.State)
+		t.Errorf("state of the stolen node after the restore = %s, want revoked", record.State)
 	}
 	if record.JoinId == "" || !slices.Equal(record.Features, feature.Union(feature.All().Names())) {
-		t.Errorf("the restored record is trimmed: %v", record)
+		t.Errorf("restored record of the stolen node = %v, want its join ID and all features", record)
 	}
 	if !slices.ContainsFunc(mesh.SigningKeys(), func(k *iapmeshv1.SigningKeyStatus) bool {
 		return k.Key.Kid == leakedKey && k.Key.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_REVOKED
 	}) {
-		t.Errorf("session key %s is not revoked", leakedKey)
+		t.Errorf("the leaked session key %s is not revoked after the restore, want it revoked", leakedKey)
 	}
 }

@@ -73,7 +73,7 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 	proxy.Start()
 	warns("which the leader does not have. Follow the runbook docs/runbooks/lost-commits.md")
 
-	mesh.Eventually("a term that the forgotten commits do not know", func() bool {
+	mesh.Eventually("the Raft term is higher than any term of the lost commits", func() bool {
 		status, err := mesh.TryStatus()
 		if err == nil && status.Term > term+2 { // each of the two stopped nodes may have started a term
 			return true
@@ -85,7 +85,7 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 
 	ahead.Start()
 	if err := ahead.AwaitEnd(); !errors.Is(err, raftstore.ErrRewritten) {
-		t.Fatalf("the control node that was ahead ended with %v", err)
+		t.Fatalf("the control node that was ahead exited with %v, want ErrRewritten", err)
 	}
 	ahead.Start()
 	for _, region := range mesh.Regions() {
@@ -105,7 +105,7 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedByTheTrail(t *testing.T) {
 
 	forget(t, mesh.In("us-east"), archive, away, func() {
 		mesh.Block(mallory.Subject)
-		mesh.Eventually("the audit log has it", func() bool {
+		mesh.Eventually("the audit log has the block", func() bool {
 			return slices.ContainsFunc(mesh.AuditLog(time.Now().Add(-time.Hour)), func(d keyring.Denial) bool {
 				return d.Value == mallory.Subject
 			})
@@ -130,7 +130,7 @@ func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
 	forget(t, archive, mesh.In("us-east"), away, func() {
 		mesh.Block(mallory.Subject)
 		lostUntil = mesh.Status().Revision.Index
-		mesh.Eventually("the second aggregator has it", func() bool {
+		mesh.Eventually("the second aggregator has the audit record of the block", func() bool {
 			return slices.ContainsFunc(copies.AuditLog(time.Now().Add(-time.Hour)), func(d keyring.Denial) bool {
 				return d.Value == mallory.Subject
 			})
@@ -144,7 +144,7 @@ func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
 	}
 
 	first := mesh.Status().Term
-	mesh.Eventually("another leader", func() bool {
+	mesh.Eventually("a new leader is elected", func() bool {
 		_, _ = mesh.TryTransferLeadership("") // fails while there is no leader
 		status, err := mesh.TryStatus()
 		return err == nil && status.Term > first
@@ -155,7 +155,7 @@ func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
 	away.EventuallyRefuses(mallory)
 	away.EventuallyServes(ana)
 
-	mesh.Eventually("status says so", func() bool {
+	mesh.Eventually("the mesh's status reports that the denials are in force again", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return strings.Contains(w.Text, "denials are in force again")
 		})

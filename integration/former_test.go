@@ -29,7 +29,7 @@ func awaitFormer(mesh *nodetest.Mesh, ids ...string) {
 		mesh.OutlastSilence()
 	}
 	for _, id := range ids {
-		mesh.Eventually("the move of the record", func() bool { return savedAt(mesh, state.FormerPath(id)) })
+		mesh.Eventually("the node's record is moved to the former nodes", func() bool { return savedAt(mesh, state.FormerPath(id)) })
 	}
 }
 
@@ -51,11 +51,11 @@ func TestAnAggregatorStillTakesTheRecordsOfAFormerNode(t *testing.T) {
 	awaitFormer(mesh, id)
 
 	since := mesh.Now()
-	mesh.Eventually("a late record", func() bool { // retry, because the node may learn that it has left before it has sent a record
+	mesh.Eventually("the aggregator has a late audit record from the former node", func() bool { // retry, because the node may learn that it has left before it has sent a record
 		gone.Start()
 		var removed *membership.RemovedError
 		if err := gone.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
-			t.Fatalf("it ended by %v", err)
+			t.Fatalf("the removed node exited with %v, want a RemovedError with the state left", err)
 		}
 		return len(aggregator.Records(&iapmeshv1.QueryRequest{Node: id, From: state.Stamp(since)})) > 0
 	})

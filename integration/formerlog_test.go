@@ -120,13 +120,13 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 	records := aggregator.Records(&iapmeshv1.QueryRequest{Node: id, Limit: 100})
 	at := slices.IndexFunc(records, func(r *iapmeshv1.QueryResponse) bool { return scenario.Decode(t, r).Decision == audit.Allow })
 	if at < 0 {
-		t.Fatalf("a search finds no decision: %v", records)
+		t.Fatalf("audit records of the former node = %v, want an allowed decision among them", records)
 	}
 
 	for _, e := range siem.exports {
 		mesh.Eventually("the decision in the export "+e.Name, func() bool { return siem.has(e, records[at].Id) })
 		if siem.has(e, string(audit.KindForged)) {
-			t.Errorf("the export %s calls a record forged", e.Name)
+			t.Errorf("the export %s marks a record as forged, want none", e.Name)
 		}
 	}
 
@@ -142,10 +142,10 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 	for path, want := range map[string]bool{state.FormerPath(id): true, state.NodePath(id): false,
 		state.FormerPath(stolenID): false, state.NodePath(stolenID): true} {
 		if savedAt(mesh, path) != want {
-			t.Errorf("the new mesh has %s: %t", path, !want)
+			t.Errorf("the restored mesh has an entry at %s = %t, want %v", path, !want, want)
 		}
 	}
 	if got := stolen.Node().State; got != iapmeshv1.NodeState_NODE_STATE_REVOKED {
-		t.Errorf("the node that was revoked after the snapshot is %s", got)
+		t.Errorf("state of the node that was revoked after the snapshot = %s, want revoked", got)
 	}
 }

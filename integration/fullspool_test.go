@@ -52,7 +52,7 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 	admins := profile.ServiceClient[iapmeshv1.AdminServiceClient](leader)
 
 	for _, r := range rest {
-		m.Eventually("that users have filled the spool", func() bool {
+		m.Eventually("user requests have filled the node's audit spool", func() bool {
 			status := http.StatusOK
 			for i := 0; i < 100 && status == http.StatusOK; i++ {
 				status = user.Poll(r, nodetest.EchoHost, "/open/"+strings.Repeat("x", 7000))
@@ -93,22 +93,22 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 		return err
 	}
 
-	m.Eventually("that a snapshot is refused", func() bool { // a snapshot has the shortest audit record, so it is the last to be refused
+	m.Eventually("saving a snapshot is refused with Exhausted", func() bool { // a snapshot has the shortest audit record, so it is the last to be refused
 		_, err := backup.Save(ctx, client)
 		return fault.Is(err, fault.Exhausted)
 	})
 	if err := issueOwner(); !fault.Is(err, fault.Exhausted) {
-		t.Fatalf("issue an owner: %v, want a refusal", err)
+		t.Fatalf("issue an owner's profile with full spools: got error %v, want Exhausted", err)
 	}
 
 	m.RevokeWithoutWaiting(&nodetest.Session{Subject: "dev/eve"})
 	_, _, err = bootstrap.RecoverOwner(ctx, rest[0].Config(), &iapmeshv1.RecoverOwnerRequest{Name: "rescue", Csr: newCSR()})
 	check("recover an owner", err)
-	m.Eventually("a transfer", func() bool { _, err := m.TryTransferLeadership(""); return err == nil })
+	m.Eventually("the leadership is transferred", func() bool { _, err := m.TryTransferLeadership(""); return err == nil })
 	m.UseKey("rescue", iapmeshv1.Role_ROLE_AGGREGATOR)
 	aggregator := m.AddNodeBy(rest[0], "rescue", "aggregator")
 
-	m.Eventually("room again", func() bool { return setSecret() == nil })
+	m.Eventually("the leader accepts changes again", func() bool { return setSecret() == nil })
 
 	for _, action := range []string{"snapshot.save", "revoke.user", "admin.recover", "control.transfer-request", "key.issue"} {
 		m.Eventually("the record of "+action, func() bool {
@@ -120,6 +120,6 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 	}
 
 	for _, r := range rest {
-		m.Eventually("that users are served", func() bool { return r.Visit(nodetest.EchoHost, "/open/").StatusCode == http.StatusOK })
+		m.Eventually("the node serves users again", func() bool { return r.Visit(nodetest.EchoHost, "/open/").StatusCode == http.StatusOK })
 	}
 }

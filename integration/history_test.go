@@ -59,7 +59,7 @@ func awaitReach(mesh *nodetest.Mesh, r *nodetest.Region, before uint64) {
 		return proto.Unmarshal(entries[i].Value, &reach) == nil && reach.Index[id] == reported
 	})
 
-	mesh.Eventually("every node has that", func() bool {
+	mesh.Eventually("every node has the revision that records the log index", func() bool {
 		status, err := mesh.TryStatus()
 		return err == nil && !slices.ContainsFunc(status.Nodes, func(n *iapmeshv1.NodeStatus) bool {
 			return state.RevisionOf(n.Report.GetRevision()).Before(at)
@@ -94,13 +94,13 @@ func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
 	away.Start()
 	rolled.Start()
 	if err := rolled.AwaitEnd(); !errors.Is(err, raftstore.ErrOutdated) {
-		t.Fatalf("the node whose disk was put back: %v", err)
+		t.Fatalf("the node with the rolled-back disk exited with %v, want ErrOutdated", err)
 	}
 
 	rolled.Start()
-	mesh.Eventually("it says what it waits for",
+	mesh.Eventually("the rolled-back node reports that it is waiting for a leader",
 		func() bool { return strings.Contains(rolled.Unready(), "is waiting for a leader") })
-	mesh.Eventually("the other one says it, too", func() bool {
+	mesh.Eventually("the other running node reports that the rolled-back node lost state", func() bool {
 		client, err := mesh.Profile().Dial()
 		if err != nil {
 			t.Fatal(err)
@@ -112,7 +112,7 @@ func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
 				return err
 			})
 		if !fault.Is(err, fault.Unavailable) {
-			t.Fatalf("status without a leader: %v", err)
+			t.Fatalf("GetStatus without a leader: got error %v, want Unavailable", err)
 		}
 		return strings.Contains(err.Error(), rolled.Config().Name+" lost part of the state")
 	})

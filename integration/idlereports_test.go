@@ -36,6 +36,6 @@ func TestAnIdleProxyLeavesReportsOut(t *testing.T) {
 		return err
 	})
 	if err != nil {
-		t.Errorf("it never pauses for 3 s: %v", err)
+		t.Errorf("the idle proxy never went 3 s without a report: %v", err)
 	}
 }

@@ -178,7 +178,7 @@ func TestImpostorsCannotStopProxy(t *testing.T) {
 	for _, name := range []string{"first", "second"} { // by the second change, the proxy has also received a pong
 		mesh.IssueKey(name, nil)
 		at := state.RevisionOf(mesh.Status().Revision)
-		mesh.Eventually("the proxy follows", func() bool {
+		mesh.Eventually("the running proxy has applied the change", func() bool {
 			return !state.RevisionOf(mesh.Node("running-1").GetReport().GetRevision()).Before(at)
 		})
 	}

@@ -79,13 +79,14 @@ func TestAMeshOverIPv6(t *testing.T) {
 
 		res, err := client.Do(r)
 		if err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: the request failed: %v", name, err)
 			continue
 		}
 		text, err := io.ReadAll(res.Body)
 		res.Body.Close()
 		if err != nil || res.StatusCode != tc.status || !strings.Contains(string(text), `"`+tc.forwarded) {
-			t.Errorf("%s: %s %s: %v, want %d and %q", name, res.Status, text, err, tc.status, tc.forwarded)
+			t.Errorf("%s: got %s with body %q (error: %v), want %d and the forwarded addresses %q",
+				name, res.Status, text, err, tc.status, tc.forwarded)
 		}
 	}
 
@@ -104,7 +105,7 @@ func TestAMeshOverIPv6(t *testing.T) {
 	}
 	res.Body.Close()
 	if got := res.Header.Get("Location"); got != "https://[::1]/a" {
-		t.Errorf("redirected to %s", got)
+		t.Errorf("redirect from the plain HTTP listener = %q, want https://[::1]/a", got)
 	}
 }
 

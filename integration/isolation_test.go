@@ -85,12 +85,13 @@ func (m *isolationMesh) checkChangesBy(writer routeWriter) {
 	before, connections := m.observe(), m.connect()
 	for probe, seen := range before {
 		if allowed := probe.user != "" && probe.path == "/" || probe.route == "public"; allowed != (seen.Status == http.StatusOK) {
-			t.Fatalf("%+v before any change: %+v", probe, seen)
+			t.Fatalf("probe %+v before any change: got %+v, want status 200 only for signed-in users at / and for the public route",
+				probe, seen)
 		}
 	}
 
 	for fields := range m.generator.versions(valid) {
-		t.Logf("seed %d: %s", *isolationSeed, must.Get(json.Marshal(fields)))
+		t.Logf("seed %d: applying the route %s", *isolationSeed, must.Get(json.Marshal(fields)))
 		preview, err := writer.apply(fields, true)
 		must.Do(t, err)
 		announced := func(route string) bool {
@@ -109,7 +110,8 @@ func (m *isolationMesh) checkChangesBy(writer routeWriter) {
 		after := m.observe()
 		for probe := range before {
 			if diff := cmp.Diff(before[probe], after[probe]); diff != "" && !announced(probe.route) {
-				t.Fatalf("%+v changed without a finding (-before +after):\n%s", probe, diff)
+				t.Fatalf("the result of the probe %+v changed although the dry run had no finding for its route (-before +after):\n%s",
+					probe, diff)
 			}
 		}
 		before = after
@@ -118,7 +120,7 @@ func (m *isolationMesh) checkChangesBy(writer routeWriter) {
 		// must stay open.
 		for name, check := range connections {
 			if err := check(); err != nil {
-				t.Fatalf("%s was closed: %v", name, err)
+				t.Fatalf("the connection of %s was closed, want it to stay open: %v", name, err)
 			}
 		}
 	}
@@ -351,7 +353,7 @@ func (m *isolationMesh) connect() map[string]func() error {
 			for _, path := range []string{"/socket", "/.iapmesh/tcp/" + m.tunnelPort} {
 				ws, resp, err := websocket.Dial(ctx, m.url(route, path), &websocket.DialOptions{HTTPClient: m.clients[user]})
 				if err != nil {
-					m.t.Fatalf("open %s%s as %s: %v, %v", route, path, user, resp, err)
+					m.t.Fatalf("open the WebSocket %s%s as %s: got response %v and error %v", route, path, user, resp, err)
 				}
 				m.t.Cleanup(func() { ws.CloseNow() })
 				connections[user+" at "+route+path] = func() error { return echoMessage(ctx, ws) }
@@ -361,7 +363,7 @@ func (m *isolationMesh) connect() map[string]func() error {
 			r.Header.Set("Accept", "text/event-stream")
 			resp, err := m.clients[user].Do(r)
 			if err != nil || resp.StatusCode != http.StatusOK {
-				m.t.Fatalf("open a stream: %v, %v", resp, err)
+				m.t.Fatalf("open an event stream: got response %v and error %v, want 200", resp, err)
 			}
 
 			events := <-m.streams

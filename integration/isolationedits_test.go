@@ -184,7 +184,7 @@ func TestEveryRouteFieldHasAnEdit(t *testing.T) {
 	for _, edit := range routeEdits {
 		doc, err := g.edit(g.edit(nil, initialRoute), edit).document()
 		if err != nil {
-			t.Errorf("%s: %v", edit, err)
+			t.Errorf("the edit %q does not produce a valid route: %v", edit, err)
 			continue
 		}
 		noteSetFields(reflect.ValueOf(doc.Spec), set)

@@ -89,7 +89,7 @@ func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
 
 	admitted := map[string]bool{}
 	var key *iapmeshv1.GetKeyResponse
-	mesh.Eventually("the key is used up, also in the view of a leader that is new", func() bool {
+	mesh.Eventually("the key is exhausted, even if a new leader answers", func() bool {
 		key = j.record()
 		return key.Key.State == iapmeshv1.KeyState_KEY_STATE_EXHAUSTED
 	})
@@ -104,21 +104,22 @@ func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
 		case err == nil:
 			won++
 			if !admitted[name] {
-				t.Errorf("%s was admitted, the key does not say so: %v", name, key.Key.RecentUses)
+				t.Errorf("%s was admitted, but is not among the key's recent uses: %v", name, key.Key.RecentUses)
 			}
 		case !fault.Is(err, fault.Exhausted):
-			t.Errorf("%s: %v, want exhausted", name, err)
+			t.Errorf("join of %s: got error %v, want Exhausted", name, err)
 		default:
 			for winner := range admitted { // the error must name the nodes that used up the key
 				if !strings.Contains(err.Error(), "("+winner+") at ") {
-					t.Errorf("%s is not told of %s: %v", name, winner, err)
+					t.Errorf("the join error of %s does not name the admitted node %s: %v", name, winner, err)
 				}
 			}
 		}
 	}
 
 	if won != 3 || key.Key.Uses != 3 || len(key.Nodes) != 3 {
-		t.Errorf("%d were admitted; the key: %v, %d nodes", won, key.Key, len(key.Nodes))
+		t.Errorf("%d joins succeeded, key = %v, nodes under the key = %d; want 3 joins, 3 uses and 3 nodes",
+			won, key.Key, len(key.Nodes))
 	}
 }
 
@@ -157,17 +158,17 @@ func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
 
 	for i, err := range outcomes {
 		if err != nil {
-			t.Errorf("late-%d: %v", i, err)
+			t.Errorf("join of late-%d during the loss of the leader: got error %v, want success", i, err)
 		}
 	}
 
 	var key *iapmeshv1.GetKeyResponse
-	mesh.Eventually("whoever is asked, the healed one too, knows of every join", func() bool {
+	mesh.Eventually("the key lists every joined node, whichever control node answers", func() bool {
 		key = j.record()
 		return len(key.Nodes) >= many
 	})
 	if key.Key.Uses != many || len(key.Nodes) != many {
-		t.Errorf("%d uses for %d nodes, want %d of each", key.Key.Uses, len(key.Nodes), many)
+		t.Errorf("the key has %d uses and %d nodes, want %d of each", key.Key.Uses, len(key.Nodes), many)
 	}
 }
 
@@ -181,7 +182,7 @@ func TestJoiningWithAWrongClock(t *testing.T) {
 	for name, off := range map[string]time.Duration{"behind": -5 * time.Minute, "ahead": 23 * time.Hour} {
 		clock := func() time.Time { return time.Now().Add(off) }
 		if _, err := j.join(t.Context(), "clock-"+name, clock, mesh.In("eu-west")); err != nil {
-			t.Errorf("%v off: %v", off, err)
+			t.Errorf("join with the clock off by %v: got error %v, want success", off, err)
 		}
 	}
 
@@ -190,12 +191,12 @@ func TestJoiningWithAWrongClock(t *testing.T) {
 		_, err := j.join(t.Context(), "clock-wrong", clock, mesh.In("eu-west"))
 		if !fault.Is(err, fault.Unauthenticated) ||
 			!strings.Contains(err.Error(), "check the clock") {
-			t.Errorf("%v off: %v, want to be told of the clock", off, err)
+			t.Errorf("join with the clock off by %v: got error %v, want Unauthenticated with \"check the clock\"", off, err)
 		}
 	}
 
 	if key := j.record(); key.Key.Uses != 2 {
-		t.Errorf("%d uses: one that was never asked for was counted", key.Key.Uses)
+		t.Errorf("uses of the key = %d, want 2: joins that failed because of the clock must not count", key.Key.Uses)
 	}
 }
 
@@ -226,7 +227,7 @@ func TestANodeThatWaitsToReplaceAnotherSaysWhy(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := j.join(ctx, "web1", time.Now, mesh.Regions()[0]); !errors.Is(err, context.Canceled) {
-		t.Errorf("it did not log why it waits: %v", err)
+		t.Errorf("second join under the same name: got error %v, want context.Canceled after it logged why it waits", err)
 	}
 }
 

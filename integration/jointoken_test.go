@@ -63,7 +63,7 @@ func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
 	for i := range 120 { // more than a key's burst, both without a token and with a used token
 		strangers.Go(func() {
 			if _, err := join(10+i, []string{"", used}[i%2]); err == nil {
-				t.Error("a stranger has joined")
+				t.Error("a join without a fresh token succeeded, want it refused")
 			}
 		})
 	}
@@ -71,7 +71,7 @@ func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
 
 	for i := range 5 {
 		if limited, err := join(2+i, platform.Pod(rule.Audience, mesh.Now(), nil)); limited || err != nil {
-			t.Errorf("a real node: %v", err)
+			t.Errorf("join with a valid token: rate-limited = %v, error = %v; want success without a rate limit", limited, err)
 		}
 	}
 }
@@ -125,7 +125,7 @@ func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 		err := join(tc.from, tc.token)
 		got := fmt.Sprint(err)
 		if (err == nil) != (tc.says == "") || !strings.Contains(got, tc.says) {
-			t.Errorf("from %s: %v, want %q", tc.from, err, tc.says)
+			t.Errorf("join from %s: got error %v, want one that contains %q (success if that is empty)", tc.from, err, tc.says)
 		}
 	}
 
@@ -140,7 +140,7 @@ func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 		DialOut: true, Entrance: eu.Config().Listen.Proxy})
 	eu.EventuallyServes(eu.SignIn("ana@example.com"))
 	if record := plant.Node().String(); !strings.Contains(record, platformtest.Subject) {
-		t.Errorf("its record does not say who vouched: %s", record)
+		t.Errorf("node record = %s, want it to name the token's subject", record)
 	}
 }
 

@@ -29,7 +29,7 @@ func certificateEnd(r *nodetest.Region) time.Time {
 
 // awaitCertificate waits until the node has a certificate that was issued at the mesh's time plus off.
 func awaitCertificate(mesh *nodetest.Mesh, r *nodetest.Region, off time.Duration) {
-	mesh.Eventually("a certificate by the new time", func() bool {
+	mesh.Eventually("the node has a certificate that matches its new clock", func() bool {
 		left := certificateEnd(r).Sub(mesh.Now().Add(off))
 		return left > keyring.NodeCertLife-time.Hour && left < keyring.NodeCertLife+time.Hour
 	})
@@ -86,7 +86,7 @@ func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
 			ana, bob := eu.SignIn("ana@example.com"), eu.SignIn("bob@example.com")
 			mesh.Revoke(bob)
 			ca := mesh.Authorities()[0].Authority.Serial
-			mesh.Eventually("that the sign-ins are stored", func() bool { return signInRecords(mesh) >= 2 })
+			mesh.Eventually("the audit log has both sign-ins", func() bool { return signInRecords(mesh) >= 2 })
 
 			tc.begin(eu, tc.off)
 			switch {
@@ -97,13 +97,13 @@ func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
 				awaitJumpWarning(mesh, "postponed until 2")
 			default: // by the node's clock, the administrator's credential has expired, so the status is unavailable
 				awaitCertificate(mesh, eu, tc.off)
-				mesh.Eventually("that /readyz warns", func() bool {
+				mesh.Eventually("/readyz warns that the clock has jumped forward", func() bool {
 					_, body := eu.Health()
 					return strings.Contains(body, "the clock has jumped forward")
 				})
 			}
 			if status := ana.Poll(eu, nodetest.EchoHost, "/whoami"); status == http.StatusOK {
-				t.Error("a session counts that is not valid by the node's clock")
+				t.Error("the node served a session that is not valid by its clock, want the request refused")
 			}
 
 			tc.end(eu, -tc.off)
@@ -113,13 +113,13 @@ func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
 			eu.Serves(ana, http.StatusOK)
 			eu.Serves(bob, http.StatusUnauthorized)
 			if all := mesh.Authorities(); len(all) != 1 || all[0].Authority.Serial != ca {
-				t.Errorf("the CAs: %v", all)
+				t.Errorf("CAs after the clock was corrected = %v, want only the original CA", all)
 			}
 			if n := signInRecords(mesh); n < 2 {
-				t.Errorf("the audit log has %d sign-ins", n)
+				t.Errorf("the audit log has %d sign-ins after the clock was corrected, want at least 2", n)
 			}
 			if signedIn := mesh.SignedIn(); !slices.ContainsFunc(signedIn, func(s string) bool { return strings.Contains(s, "ana") }) {
-				t.Errorf("signed in: %v", signedIn)
+				t.Errorf("signed-in users after the clock was corrected = %v, want Ana among them", signedIn)
 			}
 		})
 	}
@@ -129,7 +129,7 @@ func TestAMachineThatHasSleptRenewsAtOnceAndDeletesLater(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.In("eu-west").SignIn("ana@example.com")
-	mesh.Eventually("that the sign-in is stored", func() bool { return signInRecords(mesh) > 0 })
+	mesh.Eventually("the audit log has the sign-in", func() bool { return signInRecords(mesh) > 0 })
 	eu := keepingAMonth(mesh)
 
 	eu.Jump(45 * oneDay)
@@ -138,7 +138,7 @@ func TestAMachineThatHasSleptRenewsAtOnceAndDeletesLater(t *testing.T) {
 
 	mesh.Drift(clock.Hold)
 	awaitJumpWarning(mesh, "")
-	mesh.Eventually("that old records are deleted", func() bool {
+	mesh.Eventually("audit records past their retention are deleted", func() bool {
 		markers, _ := filepath.Glob(filepath.Join(eu.DataDir(), node.CollectDir, "*", "*", "*.deleted.segment"))
 		return len(markers) > 0
 	})
@@ -162,7 +162,7 @@ func TestAMeshThatWasOffFor500DaysStarts(t *testing.T) {
 	eu.Jump(-500 * oneDay) // move back, so that the administrator's credential is valid again
 	awaitJumpWarning(mesh, "")
 	if all := mesh.Authorities(); len(all) != 1 {
-		t.Errorf("the CA was rotated by a time that nothing has confirmed: %v", all)
+		t.Errorf("CAs = %v, want one: an unconfirmed clock jump must not rotate the CA", all)
 	}
 }
 
@@ -172,7 +172,7 @@ func TestAControlNodeThatCommandsRefuseIsNotReady(t *testing.T) {
 	second := mesh.AddNode("second", "control")
 	mesh.In("eu-west").Stop()
 	second.Jump(2 * oneDay)
-	mesh.Eventually("that it says why", func() bool {
+	mesh.Eventually("/readyz says that the CLI cannot use the node", func() bool {
 		return strings.Contains(second.Unready(), "the CLI cannot use this node")
 	})
 }
@@ -185,7 +185,7 @@ func TestAProxyWithAWrongClockKeepsItsCertificate(t *testing.T) {
 	end, keys := certificateEnd(edge), len(mesh.SigningKeys())
 
 	edge.Jump(400 * oneDay)
-	mesh.Eventually("that it is not ready", func() bool { return strings.Contains(edge.Unready(), "clock") })
+	mesh.Eventually("the proxy is unready because of its clock", func() bool { return strings.Contains(edge.Unready(), "clock") })
 	mesh.Revoke(mesh.In("eu-west").SignIn("bob@example.com")) // each new view makes the proxy check whether a renewal is due
 
 	edge.Jump(-400 * oneDay)
@@ -193,7 +193,8 @@ func TestAProxyWithAWrongClockKeepsItsCertificate(t *testing.T) {
 	edge.Serves(ana, http.StatusOK)
 
 	if !certificateEnd(edge).Equal(end) || len(mesh.SigningKeys()) != keys {
-		t.Errorf("its certificate ends at %s, and ended at %s; keys: %v", certificateEnd(edge), end, mesh.SigningKeys())
+		t.Errorf("after the wrong clock, the certificate expires at %s, want still %s; signing keys = %v, want no new ones",
+			certificateEnd(edge), end, mesh.SigningKeys())
 	}
 }
 

@@ -75,13 +75,13 @@ func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
 	r.Header = plugin
 	watch, err := client.Do(r)
 	if err != nil || watch.StatusCode != http.StatusOK {
-		t.Fatal(watch, err)
+		t.Fatalf("start the watch: got response %v and error %v, want 200", watch, err)
 	}
 	defer watch.Body.Close()
 
 	ends := func(name string, stream io.Reader) {
 		if _, _ = io.Copy(io.Discard, stream); ctx.Err() != nil {
-			t.Fatalf("%s does not end", name)
+			t.Fatalf("%s is still open, want it closed", name)
 		}
 	}
 	const step = 35 * time.Minute
@@ -93,7 +93,7 @@ func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
 		_, _ = io.WriteString(shell, "s")
 		for name, stream := range map[string]io.Reader{"the watch": watch.Body, "the exec": shell} {
 			if _, err := io.ReadFull(stream, make([]byte, 1)); err != nil {
-				t.Fatalf("%s after %s: %v", name, passed, err)
+				t.Fatalf("read from %s after %s: got error %v, want the stream to stay open", name, passed, err)
 			}
 		}
 	}

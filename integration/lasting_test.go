@@ -18,7 +18,7 @@ func TestASessionLastsWhileTheProviderSaysYes(t *testing.T) {
 	regions := []*nodetest.Region{mesh.In("eu-west"), mesh.AddNode("us-east", "proxy"), mesh.AddNode("ap-south", "proxy")}
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	bob := mesh.In("us-east").SignIn("bob@example.com")
-	mesh.Eventually("the leader knows who is signed in", func() bool {
+	mesh.Eventually("the leader lists both users as signed in", func() bool {
 		return slices.Equal(mesh.SignedIn(), []string{"ana@example.com", "bob@example.com"})
 	})
 
@@ -38,13 +38,13 @@ func TestASessionLastsWhileTheProviderSaysYes(t *testing.T) {
 	}
 
 	if n := mesh.ReusedRefreshTokens(); n != 0 {
-		t.Errorf("%d refresh tokens were used twice", n)
+		t.Errorf("%d refresh tokens were used twice, want none", n)
 	}
 	for _, r := range regions {
 		r.Serves(ana, http.StatusOK)
 		r.Serves(bob, http.StatusUnauthorized)
 	}
 	if users := mesh.SignedIn(); !slices.Equal(users, []string{"ana@example.com"}) {
-		t.Errorf("signed in: %q", users)
+		t.Errorf("signed-in users after Bob's account was disabled = %q, want only Ana", users)
 	}
 }

@@ -65,7 +65,7 @@ func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile
 	select {
 	case <-connected:
 	case err := <-done:
-		t.Fatalf("Leave ended before it was connected: %v", err)
+		t.Fatalf("Leave returned before it had connected to the leader: %v", err)
 	}
 
 	meanwhile()
@@ -81,13 +81,13 @@ func TestLeaveFindsOutWhyTheLeaderRefusesIt(t *testing.T) {
 	gone := mesh.AddNode("gone", "proxy")
 	gone.Stop()
 	if err := leaveAfter(t, mesh, gone, gone.Remove); err != nil {
-		t.Errorf("a node that has left: %v", err)
+		t.Errorf("Leave of a node that was just removed: got error %v, want success", err)
 	}
 
 	revoked := mesh.AddNode("revoked", "proxy")
 	revoked.Stop()
 	err := leaveAfter(t, mesh, revoked, func() { mesh.RevokeNodeWithoutWaiting(revoked.Config().Name) })
 	if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "was revoked at") {
-		t.Errorf("a revoked node: %v", err)
+		t.Errorf("Leave of a revoked node: got error %v, want Denied with \"was revoked at\"", err)
 	}
 }

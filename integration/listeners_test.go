@@ -48,14 +48,15 @@ func TestWhatStandsBeforeANode(t *testing.T) {
 		res, err := client.Get(eu.URL(nodetest.EchoHost, "/whoami"))
 		if err != nil {
 			if tc.want != "" {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("%s: the request failed with %v, want success", name, err)
 			}
 			continue
 		}
 		text, err := io.ReadAll(res.Body)
 		res.Body.Close()
 		if err != nil || tc.want == "" || !strings.Contains(string(text), `"`+tc.want+`"`) {
-			t.Errorf("%s: %s %s: %v, want %q", name, res.Status, text, err, tc.want)
+			t.Errorf("%s: got %s with body %q (error: %v), want the client address %q (a refused connection if that is empty)",
+				name, res.Status, text, err, tc.want)
 		}
 	}
 
@@ -67,7 +68,7 @@ func TestWhatStandsBeforeANode(t *testing.T) {
 		}
 		_, _ = io.WriteString(c, header+"GET /healthz HTTP/1.0\r\n\r\n")
 		if text, err := io.ReadAll(c); !strings.HasPrefix(string(text), "HTTP/1.0 200") {
-			t.Errorf("a health check %s a header: %q, %v", name, text, err)
+			t.Errorf("health check %s a PROXY header: got %q and error %v, want status 200", name, text, err)
 		}
 		c.Close()
 	}
@@ -86,7 +87,7 @@ func TestWhatStandsBeforeANode(t *testing.T) {
 		}
 		res.Body.Close()
 		if got := res.Header.Get("Location"); res.StatusCode != http.StatusPermanentRedirect || got != want {
-			t.Errorf("%s: %s to %s, want %s", host, res.Status, got, want)
+			t.Errorf("plain HTTP request for the host %s: got %s to %s, want 308 to %s", host, res.Status, got, want)
 		}
 	}
 }

@@ -28,7 +28,7 @@ func TestTheRecordOfAnActionOutlivesTheLeadersDisk(t *testing.T) {
 	config := profile.ServiceClient[iapmeshv1.ConfigServiceClient](
 		rpc.Conn(func(ctx context.Context, f rpc.Func) error { return client.Call(ctx, f) }))
 
-	m.Eventually("that the secret is set", func() bool {
+	m.Eventually("the secret is set", func() bool {
 		_, err := config.SetSecret(t.Context(), &iapmeshv1.SetSecretRequest{Name: "last-words", Value: []byte("x")})
 		return err == nil
 	})
@@ -37,7 +37,7 @@ func TestTheRecordOfAnActionOutlivesTheLeadersDisk(t *testing.T) {
 	aggregator.Start()
 	aggregator.AwaitReady()
 
-	m.Eventually("the record from the next leader", func() bool {
+	m.Eventually("the next leader has written the audit record of the change", func() bool {
 		return slices.ContainsFunc(aggregator.Records(&iapmeshv1.QueryRequest{}),
 			func(r *iapmeshv1.QueryResponse) bool {
 				record, err := audit.Decode(r.Record)

@@ -163,7 +163,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	logInCLI := func() bool {
 		return cli.Login(t.Context(), us.URL(nodetest.SignInHost, ""), user, mesh.Password(user)) == nil
 	}
-	mesh.Eventually("a CLI login", func() bool {
+	mesh.Eventually("the CLI login succeeds", func() bool {
 		// Signing in to this route selects the provider "big".
 		page, err := cli.Browser.SignIn(t.Context(), us.URL(billing, "/"), user, mesh.Password(user))
 		return err == nil && page.Body.Close() == nil && logInCLI()
@@ -181,7 +181,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		defer resp.Body.Close()
 		body, _ := io.ReadAll(resp.Body)
 		if resp.StatusCode != status {
-			t.Fatalf("%s: %s, want %d: %.300s", what, resp.Status, status, body)
+			t.Fatalf("%s: got %s, want %d: %.300s", what, resp.Status, status, body)
 		}
 		return string(body)
 	}
@@ -194,7 +194,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	want("first visit", bob.Visit(us, billing, "/"), http.StatusOK)
 	cached := map[string]string{}
 	for _, host := range []string{echo, billing} {
-		mesh.Eventually("a token for the CLI", func() bool {
+		mesh.Eventually("the CLI has a token for the host", func() bool {
 			cached[host], _ = cli.Token(t.Context(), us.URL(host, ""))
 			return cached[host] != ""
 		})
@@ -205,7 +205,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	// Change another route, so that it no longer names one group and names a new one.
 	change := route("billing", billing, allow(2))
 	if routes := previewOtherRoutes(t, mesh, change); routes != nil {
-		t.Errorf("a harmless change warns about %q", routes)
+		t.Errorf("the dry run of a harmless change warns about the routes %q, want none", routes)
 	}
 	mesh.Apply(change)
 	want("unrelated route", ana.Post(eu, echo, "/"), http.StatusOK)
@@ -214,10 +214,10 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	openCLITunnel(t, cli, cached[echo], us.URL(echo, resource.TunnelPrefix+port))
 	portal := want("portal", bob.Visit(us, nodetest.SignInHost, "/.iapmesh/routes"), http.StatusOK)
 	if !strings.Contains(portal, echo) || !strings.Contains(portal, `href="/.iapmesh/sign_in"`) {
-		t.Error("the portal must list the proven application and offer a sign-in")
+		t.Error("the portal lacks the application that Bob can still access or the sign-in link, want both")
 	}
 	if provider.calls.Load() != calls {
-		t.Error("proven access needed the provider")
+		t.Error("requests to unrelated routes caused calls to the identity provider, want none")
 	}
 
 	want("new allow, by renewal", ana.Post(us, billing, "/"), http.StatusOK)
@@ -235,13 +235,13 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 
 	select {
 	case <-stream:
-		t.Fatal("changes to other routes have closed a stream")
+		t.Fatal("changes to other routes closed the event stream, want it to stay open")
 	default:
 	}
 
 	must.Do(t, tunnel.Write(t.Context(), websocket.MessageBinary, []byte("GET / HTTP/1.0\r\n\r\n")))
 	if _, reply, err := tunnel.Read(t.Context()); err != nil || len(reply) == 0 {
-		t.Fatalf("changes to other routes have closed the CLI's tunnel: %v", err)
+		t.Fatalf("changes to other routes closed the CLI's tunnel, want it to stay open: %v", err)
 	}
 
 	// Opening a new tunnel renews the CLI's cached token. A bearer token cannot be renewed, so the error must
@@ -252,7 +252,8 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		"Authorization", "Bearer "+cached[billing])
 	if resp.StatusCode != http.StatusUnauthorized ||
 		!strings.Contains(text, "The access rules have changed. Sign in again: iapmesh login "+billing) {
-		t.Errorf("new allow, cached token: %s: %s", resp.Status, text)
+		t.Errorf("cached bearer token after the rules changed: got %s with body %q, want 401 with the login command",
+			resp.Status, text)
 	}
 
 	previous := cli.Session
@@ -277,10 +278,10 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	want("new deny, after a sign-in", bob.Visit(us, echo, "/"), http.StatusForbidden)
 
 	if routes := previewOtherRoutes(t, mesh, route("billing", billing, allow(5))); !slices.Contains(routes, "echo") {
-		t.Errorf("with assertion.groups: all, the preview warns about %q", routes)
+		t.Errorf("with assertion.groups: all, the dry run warns about the routes %q, want echo among them", routes)
 	}
 	forbid := `{kind: Policy, name: p, cedar: '@id("p") forbid (principal in Group::"big/team-6", action, resource);'}`
 	if routes := previewOtherRoutes(t, mesh, forbid); !slices.Contains(routes, "mcp") {
-		t.Errorf("for a forbid on an unknown group, the preview warns about %q", routes)
+		t.Errorf("for a forbid on a new group, the dry run warns about the routes %q, want mcp among them", routes)
 	}
 }

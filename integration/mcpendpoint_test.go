@@ -31,7 +31,7 @@ func TestMCPAtWrongPathNamesRouteAndFix(t *testing.T) {
 	want := func(path, text string) {
 		t.Helper()
 		if resp, got := c.call(px, path, "Authorization", "Bearer "+tokens.AccessToken); !strings.Contains(got, text) {
-			t.Errorf("%s: %s %s, want %q", path, resp.Status, got, text)
+			t.Errorf("MCP call at %s: got %s with body %q, want it to contain %q", path, resp.Status, got, text)
 		}
 	}
 	warns := func() bool {
@@ -48,7 +48,7 @@ func TestMCPAtWrongPathNamesRouteAndFix(t *testing.T) {
 		address := px.URL(nodetest.EchoHost, "/.well-known/oauth-protected-resource"+path)
 		_, metadata := c.send(c.http, http.MethodGet, address, "")
 		if !strings.Contains(metadata, fmt.Sprintf(`"resource":%q`, px.URL(nodetest.EchoHost, path))) {
-			t.Errorf("metadata of %s: %s", path, metadata)
+			t.Errorf("protected resource metadata for %s = %s, want that path as the resource", path, metadata)
 		}
 	}
 
@@ -57,7 +57,7 @@ func TestMCPAtWrongPathNamesRouteAndFix(t *testing.T) {
 
 	apply("/mcp/v1", "authenticated: true")
 	want("/mcp/v1", served)
-	mesh.Eventually("the warning ends", func() bool { return !warns() })
+	mesh.Eventually("the warning about the wrong path is gone", func() bool { return !warns() })
 
 	apply("/mcp", "groups: [dev/nobody]")
 	want("/mcp/v1", "You do not have access")
@@ -72,7 +72,7 @@ func TestMCPAtWrongPathNamesRouteAndFix(t *testing.T) {
 		resp, got := c.call(px, "/v1/mcp", "Authorization", "Bearer "+token,
 			"Accept", "application/json, text/event-stream")
 		if resp.StatusCode != http.StatusNotFound || !strings.Contains(got, hint) {
-			t.Errorf("outside the route: %s %s, want 404 with %q", resp.Status, got, hint)
+			t.Errorf("MCP call outside the route: got %s with body %q, want 404 with %q", resp.Status, got, hint)
 		}
 	}
 }

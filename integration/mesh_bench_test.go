@@ -61,7 +61,7 @@ func BenchmarkRevocationRefused(b *testing.B) {
 			ended.Wait()
 			last := slices.MaxFunc(refused, time.Time.Compare)
 			if slices.ContainsFunc(refused, time.Time.IsZero) {
-				b.Fatal("a region goes on serving what was revoked")
+				b.Fatal("a region still serves the revoked user, want 401 from every region")
 			}
 			all = append(all, last.Sub(start))
 		}
@@ -93,7 +93,7 @@ func BenchmarkStreamCut(b *testing.B) {
 				select {
 				case <-ended:
 				case <-time.After(nodetest.Patience):
-					b.Fatal("a stream goes on after the revocation")
+					b.Fatal("a stream stays open after the revocation, want it closed")
 				}
 			}
 			all = append(all, time.Since(start))
@@ -117,11 +117,11 @@ func BenchmarkRotation(b *testing.B) {
 		for range rounds {
 			start := time.Now()
 			old := mesh.RotateSigningKeys()
-			mesh.Eventually("every new session key signs", func() bool {
+			mesh.Eventually("every new session key is active", func() bool {
 				return replaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION)
 			})
 			sessions = append(sessions, time.Since(start))
-			mesh.Eventually("every new key signs", func() bool {
+			mesh.Eventually("every new signing key is active", func() bool {
 				return replaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_UNSPECIFIED)
 			})
 			all = append(all, time.Since(start))
@@ -175,13 +175,13 @@ func BenchmarkJoin(b *testing.B) {
 		for range rounds {
 			joined++
 			if joined > 14 {
-				b.Fatal("the bootstrap key is used up: -benchtime=1x")
+				b.Fatal("the bootstrap key has no uses left; run this benchmark with -benchtime=1x")
 			}
 			start := time.Now()
 			edge := mesh.AddNode(fmt.Sprint("edge-", joined), "proxy")
 			for status := 0; status != http.StatusOK; status = ana.Poll(edge, nodetest.EchoHost, "/hello") {
 				if time.Since(start) > nodetest.Patience {
-					b.Fatalf("the node that joined answers %d", status)
+					b.Fatalf("timed out waiting for the joined node to serve: last status %d, want 200", status)
 				}
 			}
 			all = append(all, time.Since(start))
@@ -209,7 +209,7 @@ func BenchmarkLeaderLost(b *testing.B) {
 			start := time.Now()
 			for err := error(io.EOF); err != nil; {
 				if time.Since(start) > nodetest.Patience {
-					b.Fatalf("no leader: %v", err)
+					b.Fatalf("timed out waiting for a new leader to commit a write: %v", err)
 				}
 				for _, region := range mesh.Regions() {
 					if region.Name == leader.Name {

@@ -32,7 +32,7 @@ func TestAnIdleMeshWritesNothingToItsLog(t *testing.T) {
 		return count
 	}
 
-	mesh.Eventually("ten seconds pass without a log entry", func() bool {
+	mesh.Eventually("ten seconds pass without a new Raft log entry", func() bool {
 		before := entries()
 		<-time.After(10 * time.Second)
 		return before != "" && entries() == before
@@ -75,7 +75,7 @@ func TestAMeshThatWasOffForThreeDaysStartsAgain(t *testing.T) {
 
 	// The mesh has a leader, commits changes and knows its keys. Retry, because after so long a time all
 	// active signing keys may be in the middle of an automatic rotation.
-	mesh.Eventually("a signing key that is active is asked to go",
+	mesh.Eventually("a rotation of an active signing key is accepted",
 		func() bool { return len(mesh.RotateSigningKeys()) > 0 })
 }
 
@@ -92,7 +92,7 @@ func TestEveryDecisionIsReadBack(t *testing.T) {
 		nodes[region.NodeID()] = region.Name
 	}
 
-	mesh.Eventually("each decision for ana, from three nodes", func() bool {
+	mesh.Eventually("the audit log has each decision for Ana from all three nodes", func() bool {
 		seen := map[string][]string{} // request IDs by region
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision",
 			Route: "echo"}) {
@@ -191,7 +191,7 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 		return err
 	})
 	if err := errors.Join(err, client.Call(t.Context(), listAdmins)); err != nil {
-		t.Fatalf("before the revocation: %v", err)
+		t.Fatalf("calls by the new administrator before the revocation: got error %v, want success", err)
 	}
 
 	err = mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
@@ -205,7 +205,7 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 
 	client.Patience = time.Second // give up quickly, because no node will accept the call
 	if err := client.Call(t.Context(), listAdmins); err == nil {
-		t.Error("a call after the revocation is answered")
+		t.Error("a call by the revoked administrator succeeded, want it refused")
 	}
 
 	ended := make(chan struct{})
@@ -217,7 +217,7 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 	select {
 	case <-ended:
 	case <-time.After(nodetest.Patience):
-		t.Error("the stream goes on after the revocation")
+		t.Error("the revoked administrator's stream stays open, want it closed")
 	}
 }
 
@@ -238,10 +238,10 @@ func TestAStoppedNodeLeaves(t *testing.T) {
 	ana := edge.SignIn("ana@example.com")
 	if err := edge.Leave(t.Context()); !fault.Is(err, fault.Conflict) ||
 		!strings.Contains(err.Error(), "is still running") {
-		t.Errorf("a running node leaves: %v", err)
+		t.Errorf("Leave of a running node: got error %v, want Conflict with \"is still running\"", err)
 	}
 	if got := state("edge-1"); got != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
-		t.Fatalf("it is %s after it was refused to leave", got)
+		t.Fatalf("state of the node after Leave was refused = %s, want active", got)
 	}
 
 	edge.Stop()
@@ -251,7 +251,7 @@ func TestAStoppedNodeLeaves(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := state("edge-1"); got != iapmeshv1.NodeState_NODE_STATE_LEFT {
-		t.Errorf("it is %s after it left", got)
+		t.Errorf("state of the node after it left = %s, want left", got)
 	}
 	mesh.In("eu-west").Serves(ana, http.StatusOK) // sessions that the node signed stay valid
 }
@@ -267,7 +267,7 @@ func TestAStoppedControlNodeLeavesAndVotesNoMore(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	mesh.Eventually("it has left, and of the others only the leader votes", func() bool {
+	mesh.Eventually("the node has left, and only the leader of the remaining two nodes votes", func() bool {
 		status, err := mesh.TryStatus() // may fail if the stopped node was the leader
 		for _, n := range status.GetNodes() {
 			gone := n.Node.Name == "ap-south-1"

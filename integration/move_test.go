@@ -12,7 +12,7 @@ import (
 // awaitAdvertisedAddresses waits until every node's record has the addresses that the node advertises, and
 // every node is a live voter that the leader can reach.
 func follows(mesh *nodetest.Mesh) {
-	mesh.Eventually("the records follow", func() bool {
+	mesh.Eventually("every node is a reachable voter at its advertised address", func() bool {
 		status, err := mesh.TryStatus()
 		if err != nil {
 			return false
@@ -103,7 +103,7 @@ func TestAControlNodeOutOfReachIsNotReady(t *testing.T) {
 	r.AdvertiseUnusedAddress()
 	r.Start()
 
-	mesh.Eventually("it says that it cannot be reached", func() bool {
+	mesh.Eventually("/readyz reports that the node cannot be reached", func() bool {
 		status, body := r.Health()
 		return status == http.StatusServiceUnavailable && strings.Contains(body, "check advertise.mesh")
 	})

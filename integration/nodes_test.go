@@ -40,11 +40,12 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 	b.AwaitReady()
 	for _, r := range []*nodetest.Region{a, b} {
 		if n := r.Node(); n.ProvisioningKey != first.ID || n.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
-			t.Errorf("%s: joined under %s, %s", r.Name, n.ProvisioningKey, n.State)
+			t.Errorf("node %s: joined with the key %s and is %s, want the first key and the state active",
+				r.Name, n.ProvisioningKey, n.State)
 		}
 	}
 
-	mesh.Eventually("each step is in the audit log", func() bool {
+	mesh.Eventually("the audit log records both rebinds of both nodes", func() bool {
 		steps := 0
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "rotation"}) {
 			record, err := audit.Decode(r.Record)
@@ -66,7 +67,8 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 	a.Release()
 	a.AwaitReady() // the node recovers without a restart, with a new session key
 	if n := a.Node(); n.BoundKey != third.ID || n.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
-		t.Errorf("released: bound to %s, %s", n.BoundKey, n.State)
+		t.Errorf("the released node is bound to %s and is %s, want the revoked key and the state active",
+			n.BoundKey, n.State)
 	}
 	bob := a.SignIn("bob@example.com")
 	mesh.In("eu-west").EventuallyServes(bob)
@@ -78,7 +80,7 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 		eventuallyBound(mesh, r, fresh)
 	}
 	if n := b.Node(); n.State != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
-		t.Errorf("b is %s after it was bound to another key", n.State)
+		t.Errorf("state of b after it was bound to another key = %s, want still quarantined", n.State)
 	}
 
 	b.Stop() // a quarantined node keeps waiting for its release after a restart
@@ -86,7 +88,7 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 	b.Release()
 	b.AwaitReady()
 	if !a.Running() || !b.Running() {
-		t.Error("a node that was quarantined has ended")
+		t.Error("a quarantined node exited, want both to keep running")
 	}
 	mesh.In("eu-west").Serves(bob, http.StatusOK) // the sessions that node a issued stay valid throughout
 }
@@ -109,7 +111,8 @@ func TestARevokedNodeEnds(t *testing.T) {
 		var removed *membership.RemovedError
 		if !errors.As(err, &removed) || removed.State != keyring.NodeRevoked ||
 			!strings.Contains(err.Error(), ": test; this is permanent") {
-			t.Errorf("%s ended by %v", r.Name, err)
+			t.Errorf("the revoked node %s exited with %v, want a RemovedError with the state revoked and the reason",
+				r.Name, err)
 		}
 	}
 }
@@ -128,13 +131,13 @@ func TestANodeThatWasQuarantinedWhileItWasCutOffServesNobodyOnceItIsBack(t *test
 	edge.Serves(ana, http.StatusOK) // the node is cut off, so it does not know of the quarantine
 
 	mesh.Heal("edge")
-	mesh.Eventually("it serves nobody", func() bool {
+	mesh.Eventually("the quarantined node refuses requests", func() bool {
 		return ana.Poll(edge, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
 	})
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("what was open there goes on")
+		t.Error("a stream on the quarantined node stays open, want it closed")
 	}
 
 	mesh.Cut("edge") // the node must remember the quarantine when it restarts without reaching any other node
@@ -168,12 +171,12 @@ func TestANodeThatWasPutOutWhileItWasOffServesNobodyThoughNobodyLeads(t *testing
 	mesh.In("ap-south").Stop()
 	for !servesNobody(t, mesh, edges[0], ana) {
 		if edges = edges[1:]; len(edges) == 0 {
-			t.Fatal("this machine stands still for longer than a node waits, time and again")
+			t.Fatal("inconclusive: in every attempt, this machine stalled for longer than a starting node waits for its status")
 		}
 	}
 
 	other.Start() // a node that is still trusted serves even without a leader
-	mesh.Eventually("the other serves", func() bool {
+	mesh.Eventually("the proxy that was not quarantined serves requests", func() bool {
 		resp, err := ana.Try(other, nodetest.EchoHost, "/whoami")
 		return err == nil && resp.StatusCode == http.StatusOK
 	})
@@ -193,7 +196,7 @@ func servesNobody(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, s *node
 			return false
 		}
 		if status = resp.StatusCode; status == http.StatusOK && time.Since(begun) < 3*time.Second {
-			t.Fatalf("%s serves", r.Name)
+			t.Fatalf("the quarantined node %s served a request within 3 s of its start, want it refused", r.Name)
 		}
 		return status == http.StatusOK || status == http.StatusMisdirectedRequest
 	})
@@ -226,7 +229,7 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 		mesh.Heal(r.Name)
 	}
 
-	mesh.Eventually("the aggregator has each decision of both", func() bool {
+	mesh.Eventually("the aggregator has every decision of both nodes", func() bool {
 		allowed := map[string][]string{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{From: timestamppb.New(since)}) {
 			id, _, _ := cut(r.Id)
@@ -245,7 +248,7 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 
 	var removed *membership.RemovedError
 	if err := revoked.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeRevoked {
-		t.Errorf("it ended by %v", err)
+		t.Errorf("the revoked node exited with %v, want a RemovedError with the state revoked", err)
 	}
 
 	revoked.Stop()
@@ -264,7 +267,7 @@ func TestANodeThatWasRemovedEndsAndGivesItsPlace(t *testing.T) {
 	a.Remove()
 	var removed *membership.RemovedError
 	if err := a.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
-		t.Errorf("it ended by %v", err)
+		t.Errorf("the removed node exited with %v, want a RemovedError with the state left", err)
 	}
 	mesh.AddNodeWith("b", nodetest.NodeOptions{Key: key})
 	mesh.In("eu-west").Serves(ana, http.StatusOK) // sessions that the removed node signed stay valid
@@ -281,7 +284,7 @@ func TestAControlNodeComesBackFromQuarantine(t *testing.T) {
 		return err
 	})
 
-	mesh.Eventually("it votes no more", func() bool {
+	mesh.Eventually("the quarantined control node is no longer a voter", func() bool {
 		status, err := mesh.TryStatus()
 		for _, n := range status.GetNodes() {
 			if n.Node.Region == r.Name && n.Voter {
@@ -321,12 +324,12 @@ func TestANodeComesFromItsKeysAddressesAlone(t *testing.T) {
 	a.Stop()
 	a.DialFrom("127.0.0.3") // simulates a stolen disk that runs at another address
 	a.Start()
-	mesh.Eventually("it is heard no more", func() bool { return !live() })
+	mesh.Eventually("the node at the disallowed address is no longer live", func() bool { return !live() })
 
 	begun := time.Now()
 	mesh.Eventually("two seconds have passed", func() bool {
 		if live() {
-			t.Fatal("it is heard from an address that its key does not name")
+			t.Fatal("the node is live although it connects from outside its key's source_cidrs")
 		}
 		return time.Since(begun) > 2*time.Second
 	})
@@ -360,7 +363,7 @@ func TestQuorumIsKept(t *testing.T) {
 					return false // the leader has changed, so retry with the other follower
 				}
 				if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "quorum requires") {
-					t.Fatalf("%s: %v", what, err)
+					t.Fatalf("%s of the last follower: got error %v, want Denied with \"quorum requires\"", what, err)
 				}
 			}
 			return true

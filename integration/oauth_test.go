@@ -68,7 +68,7 @@ func (c *mcpClient) authorize(r *nodetest.Region) string {
 		oauth2.SetAuthURLParam("resource", r.URL(nodetest.EchoHost, "/mcp")))
 
 	var page *http.Response
-	c.mesh.Eventually("the consent page", func() bool {
+	c.mesh.Eventually("the consent page is shown", func() bool {
 		var err error
 		page, err = c.browser.SignIn(c.t.Context(), start, "ana@example.com", c.mesh.Password("ana@example.com"))
 		return err == nil && page.StatusCode == http.StatusOK
@@ -80,7 +80,7 @@ func (c *mcpClient) authorize(r *nodetest.Region) string {
 		"Origin", r.URL(nodetest.SignInHost, ""), "Content-Type", "application/x-www-form-urlencoded")
 	to, err := resp.Location()
 	if err != nil {
-		c.t.Fatalf("consent: %s: %s", resp.Status, text)
+		c.t.Fatalf("submit the consent: got %s with body %q, want a redirect with a code", resp.Status, text)
 	}
 	return to.Query().Get("code")
 }
@@ -100,7 +100,7 @@ func (c *mcpClient) refresh(r *nodetest.Region, old *oauth2.Token) (*oauth2.Toke
 // requestTokens calls the token endpoint until it returns tokens or a permanent refusal (status 400).
 func (c *mcpClient) answer(ask func() (*oauth2.Token, error)) (tokens *oauth2.Token, refusal string) {
 	c.t.Helper()
-	c.mesh.Eventually("an answer of the token endpoint", func() bool {
+	c.mesh.Eventually("the token endpoint returns tokens or a permanent refusal", func() bool {
 		var err error
 		var refused *oauth2.RetrieveError
 		if tokens, err = ask(); errors.As(err, &refused) && refused.Response.StatusCode == http.StatusBadRequest {
@@ -115,7 +115,7 @@ func (c *mcpClient) gets(what string, ask func() (*oauth2.Token, error)) *oauth2
 	c.t.Helper()
 	tokens, refusal := c.answer(ask)
 	if tokens == nil {
-		c.t.Fatalf("%s: %s", what, refusal)
+		c.t.Fatalf("token request (%s) was refused with %q, want tokens", what, refusal)
 	}
 	return tokens
 }
@@ -123,7 +123,7 @@ func (c *mcpClient) gets(what string, ask func() (*oauth2.Token, error)) *oauth2
 func (c *mcpClient) isRefused(what string, ask func() (*oauth2.Token, error)) {
 	c.t.Helper()
 	if _, refusal := c.answer(ask); refusal != "invalid_grant" {
-		c.t.Errorf("%s: %q, want invalid_grant", what, refusal)
+		c.t.Errorf("token request (%s): got the error code %q, want invalid_grant", what, refusal)
 	}
 }
 
@@ -155,7 +155,8 @@ func TestMCPAuthorization(t *testing.T) {
 	opens := func(what string, r *nodetest.Region, headers ...string) {
 		t.Helper()
 		if resp, text := c.call(r, "/mcp", headers...); !strings.Contains(text, `{"asserted":true,"token":""}`) {
-			t.Errorf("%s, in %s: %s: %s", what, r.Name, resp.Status, text)
+			t.Errorf("MCP call with %s in %s: got %s with body %q, want it served with an assertion and without the token",
+				what, r.Name, resp.Status, text)
 		}
 	}
 
@@ -165,7 +166,8 @@ func TestMCPAuthorization(t *testing.T) {
 	where := first.URL(nodetest.EchoHost, "/.well-known/oauth-protected-resource/mcp")
 	if got := resp.Header["Www-Authenticate"]; resp.StatusCode != http.StatusUnauthorized ||
 		!slices.Equal(got, []string{`Bearer resource_metadata="` + where + `"`}) {
-		t.Fatalf("without a token: %s, %q", resp.Status, got)
+		t.Fatalf("MCP call without a token: got %s with WWW-Authenticate %q, want 401 with the resource metadata URL",
+			resp.Status, got)
 	}
 
 	var found struct {
@@ -178,7 +180,7 @@ func TestMCPAuthorization(t *testing.T) {
 		t.Helper()
 		if resp, text := c.send(c.http, method, address, body); resp.StatusCode/100 != 2 ||
 			json.Unmarshal([]byte(text), &found) != nil {
-			t.Fatalf("%s: %s: %s", address, resp.Status, text)
+			t.Fatalf("request to %s: got %s with body %q, want a 2xx status and JSON", address, resp.Status, text)
 		}
 	}
 
@@ -186,7 +188,7 @@ func TestMCPAuthorization(t *testing.T) {
 	read(http.MethodGet, found.Issuers[0]+"/.well-known/oauth-authorization-server", "")
 	read(http.MethodPost, found.Register, `{"redirect_uris":["`+c.at(first).RedirectURL+`"]}`)
 	if found.ID != c.at(first).ClientID || found.Token != c.at(first).Endpoint.TokenURL {
-		t.Fatalf("discovery: %+v", found)
+		t.Fatalf("discovered configuration = %+v, want the client ID and token endpoint that the test uses", found)
 	}
 
 	// Each step of the flow runs at a different node, which then stops.
@@ -204,7 +206,7 @@ func TestMCPAuthorization(t *testing.T) {
 	page, _ := c.send(c.browser.Client, http.MethodGet, leader.URL(nodetest.EchoHost, "/whoami"), "", "Accept", "text/html")
 	cookie, ok := c.browser.Cookie(leader.URL(nodetest.EchoHost, "/"), session.CookieName)
 	if !ok {
-		t.Fatalf("no session on the host: %s", page.Status)
+		t.Fatalf("the browser has no session cookie for the host after a page with status %s", page.Status)
 	}
 	opens("what iapmesh token prints", first, "Authorization", "Bearer "+cookie.Value)
 	opens("beside a cookie", first, "Authorization", bearer, "Cookie", cookie.String())
@@ -218,13 +220,13 @@ func TestMCPAuthorization(t *testing.T) {
 		"the token as cookie of a website": {"/whoami", "Cookie", cookie.Name + "=" + tokens.AccessToken},
 	} {
 		if resp, text := c.call(leader, request[0], request[1:]...); resp.StatusCode != http.StatusUnauthorized {
-			t.Errorf("%s: %s: %s", what, resp.Status, text)
+			t.Errorf("request with %s: got %s with body %q, want 401", what, resp.Status, text)
 		}
 	}
 
 	if resp, _ := c.send(c.http, http.MethodGet, leader.URL(nodetest.EchoHost, "/mcp"), "", "Accept",
 		"text/html"); resp.StatusCode != http.StatusUnauthorized {
-		t.Errorf("a browser: %s at %s", resp.Status, resp.Request.URL)
+		t.Errorf("browser request to the MCP route: got %s at %s, want 401", resp.Status, resp.Request.URL)
 	}
 
 	// Without a leader, access tokens work, and the client keeps its refresh token.
@@ -232,13 +234,13 @@ func TestMCPAuthorization(t *testing.T) {
 	var refused *oauth2.RetrieveError
 	if _, err := c.refresh(first, tokens); !errors.As(err, &refused) ||
 		refused.Response.StatusCode != http.StatusServiceUnavailable || refused.ErrorCode == "invalid_grant" {
-		t.Errorf("without a leader: %v, want 503", err)
+		t.Errorf("refresh without a leader: got error %v, want 503", err)
 	}
 	leader.Start()
 	leader.AwaitReady()
 	next := c.gets("the refresh token", func() (*oauth2.Token, error) { return c.refresh(first, tokens) })
 	if next.RefreshToken == tokens.RefreshToken {
-		t.Error("the refresh token did not rotate")
+		t.Error("the refresh returned the same refresh token, want a rotated one")
 	}
 
 	c.isRefused("the code again, at another node", func() (*oauth2.Token, error) { return c.redeem(leader, code) })
@@ -259,7 +261,7 @@ func TestMCPAuthorization(t *testing.T) {
 	opens("after later sign-ins", leader, "Authorization", "Bearer "+tokens.AccessToken)
 	c.send(c.browser.Client, http.MethodPost, signInHost.String()+"/.iapmesh/sign_out", "", "Origin", signInHost.String())
 	c.isRefused("after a sign-out", func() (*oauth2.Token, error) { return c.refresh(first, tokens) })
-	mesh.Eventually("the sign-out ends the access token", func() bool {
+	mesh.Eventually("the access token is refused after the sign-out", func() bool {
 		resp, _ := c.call(leader, "/mcp", "Authorization", "Bearer "+tokens.AccessToken)
 		return resp.StatusCode == http.StatusUnauthorized
 	})
@@ -269,7 +271,7 @@ func TestMCPAuthorization(t *testing.T) {
 	tokens = c.gets("a new consent", func() (*oauth2.Token, error) { return c.redeem(first, code) })
 
 	var subject string
-	mesh.Eventually("consents, grants and calls are on record with their client", func() bool {
+	mesh.Eventually("the audit log has the consents, grants and calls, with their client", func() bool {
 		seen := map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Route: "mcp"}) {
 			if d := scenario.Decode(t, r); d.Detail["client"] == "http://127.0.0.1/callback" && d.Actor.SessionID != "" {
@@ -283,7 +285,7 @@ func TestMCPAuthorization(t *testing.T) {
 	})
 
 	mesh.Block(subject)
-	mesh.Eventually("the revocation ends the access token", func() bool {
+	mesh.Eventually("the access token is refused after the user was blocked", func() bool {
 		resp, _ := c.call(first, "/mcp", "Authorization", "Bearer "+tokens.AccessToken)
 		return strings.HasSuffix(resp.Header.Get("Www-Authenticate"), `/mcp", error="invalid_token"`)
 	})

@@ -148,11 +148,11 @@ func TestClientsDuringOutagesAsDocumented(t *testing.T) {
 				t.Helper()
 				switch row := rows[client]; {
 				case row == nil:
-					t.Errorf("the table has no row %q", client)
+					t.Errorf("the table in docs/availability.md has no row %q", client)
 				case row[column]:
 					mesh.Eventually(client+" works", works)
 				case works():
-					t.Errorf("%s works, but the table says that it does not", client)
+					t.Errorf("%s works during the outage, but docs/availability.md says that it does not", client)
 				}
 				delete(rows, client)
 			}
@@ -201,7 +201,7 @@ func TestClientsDuringOutagesAsDocumented(t *testing.T) {
 			check("a browser or CLI that was idle for `session.recheck` before the outage", idleBeforeOutage(t, outage))
 
 			for client := range rows {
-				t.Errorf("the row %q has no test", client)
+				t.Errorf("the row %q in docs/availability.md has no check in this test", client)
 			}
 		})
 	}
@@ -236,7 +236,7 @@ func TestOfflineWindowIsTheSameAtEveryProxy(t *testing.T) {
 	// The provider confirms the CLI's sign-in again after 50 minutes.
 	mesh.Drift(50 * time.Minute)
 	first := confirmationOf(t, term.Statement)
-	mesh.Eventually("a statement with a newer confirmation", func() bool {
+	mesh.Eventually("the CLI has a statement with a newer confirmation", func() bool {
 		mesh.Drift(time.Second) // a proxy remembers a failed or unchecked renewal for a while
 		return terminalStatus(t, term, proxies[1], nodetest.EchoHost) == http.StatusOK &&
 			confirmationOf(t, term.Statement) > first
@@ -252,7 +252,8 @@ func TestOfflineWindowIsTheSameAtEveryProxy(t *testing.T) {
 
 	token, err := term.Token(t.Context(), proxies[0].URL(nodetest.FinanceHost, ""))
 	if got := mesh.Program("ana", token).Poll(proxies[0], nodetest.FinanceHost, "/"); err != nil || got != http.StatusServiceUnavailable {
-		t.Errorf("a route with max_staleness: status %d, %v", got, err)
+		t.Errorf("route with max_staleness during the outage: got status %d and token error %v, want 503 and no error",
+			got, err)
 	}
 
 	proxies[0].Stop()
@@ -298,7 +299,8 @@ func TestTokenFromCutOffProxyIsRefusedWhereTheEndIsKnown(t *testing.T) {
 
 	token, err := term.Token(t.Context(), proxy.URL(nodetest.EchoHost, ""))
 	if got := leader.Status(token, nodetest.EchoHost, "/whoami"); err != nil || got != http.StatusUnauthorized {
-		t.Errorf("status %d, %v", got, err)
+		t.Errorf("token from the cut-off proxy at the leader: got status %d and token error %v, want 401 and no error",
+			got, err)
 	}
 }
 
@@ -310,7 +312,7 @@ func TestUndeliveredSignInEndsWithItsSigningKey(t *testing.T) {
 	mesh.Cut(proxy.Name)
 	ana := proxy.SignIn("ana@example.com")
 	mesh.Drift(70 * time.Minute)
-	mesh.Eventually("her token has the leader's signature", func() bool {
+	mesh.Eventually("the leader's node has renewed Ana's session", func() bool {
 		mesh.Drift(time.Second) // a proxy remembers a failed renewal for a while
 		return ana.Poll(leader, nodetest.EchoHost, "/whoami") == http.StatusOK
 	})
@@ -356,7 +358,7 @@ func TestReturningBrowserCanRetryUntilLeaderIsBack(t *testing.T) {
 	proxy.Serves(ana, http.StatusServiceUnavailable)
 
 	mesh.Heal(proxy.Name)
-	mesh.Eventually("the same cookies are served", func() bool {
+	mesh.Eventually("the browser is served again with the same cookies", func() bool {
 		return ana.Poll(proxy, nodetest.EchoHost, "/whoami") == http.StatusOK
 	})
 }

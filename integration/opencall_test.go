@@ -73,7 +73,7 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 		select {
 		case <-arrived:
 		case got := <-ended:
-			t.Fatalf("%s %s: %s", method, body, got)
+			t.Fatalf("%s %s ended before it reached the server: %s", method, body, got)
 		}
 		return ended
 	}
@@ -98,27 +98,27 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 		t.Helper()
 		mesh.Eventually(what+" ends", func() bool { return len(ended) > 0 })
 		if got := <-ended; !strings.HasPrefix(got, status) || !strings.Contains(got, has) {
-			t.Errorf("%s: %s", what, got)
+			t.Errorf("%s ended with %q, want the status %v and %q", what, got, status, has)
 		}
 	}
 
 	outlastAToken()
 	ends("the stream", stream, "403", "session_ended")
 	if res, text := c.call(here, "/mcp", "Authorization", bearer); res.StatusCode != http.StatusUnauthorized {
-		t.Errorf("a new call with the old token: %s %s", res.Status, text)
+		t.Errorf("a new call with the expired token: got %s with body %q, want 401", res.Status, text)
 	}
 
 	close(finish)
 	ends("the payment", pay, "200", `"result"`)
 	if len(ofOther) > 0 {
-		t.Fatalf("while its consent holds: %s", <-ofOther)
+		t.Fatalf("the other client's call ended while its consent was valid, want it still open: %s", <-ofOther)
 	}
 
 	c.send(c.http, http.MethodPost, here.URL(nodetest.EchoHost, "/.iapmesh/oauth/revoke"), "token="+other.RefreshToken,
 		"Content-Type", "application/x-www-form-urlencoded")
 	ends("the call of a disconnected client", ofOther, "200", "session_ended")
 	if len(endless) > 0 {
-		t.Fatalf("while the sign-in holds: %s", <-endless)
+		t.Fatalf("the endless call ended while the sign-in was valid, want it still open: %s", <-endless)
 	}
 
 	mesh.DisableAccount("ana@example.com")

@@ -79,7 +79,7 @@ func BenchmarkLeaderOutage(b *testing.B) {
 	}
 
 	normal := measure(0, window)
-	b.Logf("with a leader: %.4f cores", normal)
+	b.Logf("CPU use of the proxy with a leader: %.4f cores", normal)
 
 	mesh.In("us").Stop()
 	mesh.In("ap").Stop()
@@ -87,7 +87,7 @@ func BenchmarkLeaderOutage(b *testing.B) {
 	const age = 50 * time.Minute
 	mesh.Drift(age)
 	outage := measure(age, window)
-	b.Logf("without a leader: %.4f cores", outage)
+	b.Logf("CPU use of the proxy without a leader: %.4f cores", outage)
 
 	if got := open.Load(); got != browsers*streamsEach {
 		b.Fatalf("%d streams are open, want %d", got, browsers*streamsEach)

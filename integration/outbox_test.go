@@ -56,7 +56,7 @@ func TestSignOutWithoutLeaderEndsAllSessionsOfBrowser(t *testing.T) {
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("a stream of the browser is still open")
+		t.Error("a stream of the signed-out browser is still open, want it closed")
 	}
 
 	proxy.Stop()
@@ -84,7 +84,7 @@ func deactivateAna(t *testing.T, leader *nodetest.Region) {
 		t.Fatal(err)
 	}
 	if status, body := leader.SCIM(http.MethodDelete, "Users/"+user.ID, ""); status != http.StatusNoContent {
-		t.Fatalf("deactivate: %d %s", status, body)
+		t.Fatalf("SCIM deletion of Ana: got status %d with body %q, want 204", status, body)
 	}
 }
 
@@ -102,7 +102,7 @@ func TestDeactivationEndsSignInAtLostProxy(t *testing.T) {
 	proxy.Stop()
 	leader.EventuallyServes(ana)
 	if got := mesh.SignedIn(); len(got) > 0 {
-		t.Fatalf("the leader knows sessions of %v", got)
+		t.Fatalf("signed-in users at the leader = %v, want none before the proxy has delivered the sign-in", got)
 	}
 
 	deactivateAna(t, leader)
@@ -172,12 +172,13 @@ func TestLogoutsAndTokenRevocationsWaitForLeader(t *testing.T) {
 		resp, err := c.http.PostForm(proxy.URL(nodetest.EchoHost, "/.iapmesh/oauth/revoke"),
 			url.Values{"token": {token}})
 		if err != nil {
-			t.Error(err)
+			t.Errorf("revoke a token: %v", err)
 			return
 		}
 		defer resp.Body.Close()
 		if resp.StatusCode != http.StatusServiceUnavailable {
-			t.Errorf("a revocation that other regions do not know yet: %s", resp.Status)
+			t.Errorf("status of a token revocation at the cut-off proxy = %s, want 503 because other regions do not know of it yet",
+				resp.Status)
 		}
 	}
 
@@ -195,7 +196,7 @@ func TestLogoutsAndTokenRevocationsWaitForLeader(t *testing.T) {
 	requests.Wait()
 	revoke(byAccess.AccessToken)
 	if !refused(proxy, byAccess) {
-		t.Error("the proxy still accepts the revoked access token")
+		t.Error("the cut-off proxy still accepts the revoked access token, want 401")
 	}
 
 	mesh.Advance(4 * time.Minute) // the logout token expires
@@ -206,7 +207,7 @@ func TestLogoutsAndTokenRevocationsWaitForLeader(t *testing.T) {
 		return refused(leader, byAccess) && refused(leader, byRefresh)
 	})
 	if refused(leader, kept) {
-		t.Error("another client was disconnected")
+		t.Error("the client whose tokens were not revoked is refused, want it to keep working")
 	}
 }
 
@@ -222,7 +223,7 @@ func TestOutboxIsDeliveredWhenProxyLeavesOrRejoins(t *testing.T) {
 			scenario.OutlastLeaveAfter(mesh, 1)
 			proxy.Start()
 			if err := proxy.AwaitEnd(); !node.StartsAnew(err) {
-				t.Fatalf("the proxy did not rejoin: %v", err)
+				t.Fatalf("the proxy exited with %v, want an error that makes it rejoin", err)
 			}
 			proxy.Start()
 		},
@@ -264,6 +265,6 @@ func TestPendingSignInDoesNotSurviveRestore(t *testing.T) {
 	scenario.AwaitEmptyOutbox(mesh, proxy)
 	proxy.EventuallyRefuses(ana)
 	if got := mesh.SignedIn(); len(got) > 0 {
-		t.Errorf("signed in after the restore: %v", got)
+		t.Errorf("signed-in users after the restore = %v, want none", got)
 	}
 }

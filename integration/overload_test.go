@@ -40,7 +40,7 @@ func TestAnonymousRequestsCannotLockOutUsers(t *testing.T) {
 	aggregator.Stop()
 	for i := 0; visit("/open/") == http.StatusOK; i++ {
 		if i > 2000 {
-			t.Fatal("anonymous requests are never refused")
+			t.Fatal("more than 2000 anonymous requests were served without an aggregator, want them refused once their share of the spool is full")
 		}
 	}
 	us.Serves(ana, http.StatusOK)
@@ -50,11 +50,12 @@ func TestAnonymousRequestsCannotLockOutUsers(t *testing.T) {
 	us.Start()
 	us.EventuallyServes(ana)
 	if open, lax := visit("/open/"), visit("/lax/"); open != http.StatusServiceUnavailable || lax != http.StatusOK {
-		t.Errorf("after a restart: %d, and %d with on_failure: serve", open, lax)
+		t.Errorf("anonymous requests after a restart: got %d, and %d on the route with on_failure: serve; want 503 and 200",
+			open, lax)
 	}
 
 	aggregator.Start()
-	m.Eventually("that anonymous requests are served", func() bool { return visit("/open/") == http.StatusOK })
+	m.Eventually("anonymous requests are served again", func() bool { return visit("/open/") == http.StatusOK })
 }
 
 func TestApplyAndStatusNameAForwardingLoop(t *testing.T) {
@@ -87,12 +88,13 @@ func TestApplyAndStatusNameAForwardingLoop(t *testing.T) {
 	})
 	if err != nil || strings.Count(warnings, "forwarding loop") != 3 || !strings.Contains(warnings, "(self -> self)") ||
 		!strings.Contains(warnings, "(a -> b -> a)") {
-		t.Errorf("%v, with the warnings:\n%s", err, warnings)
+		t.Errorf("dry run: got error %v and the warnings:\n%s\nwant 3 forwarding loops, including self -> self and a -> b -> a",
+			err, warnings)
 	}
 
 	m.Apply(yaml)
 	if status := eu.Visit(nodetest.EchoHost, "/a/").StatusCode; status != http.StatusLoopDetected {
-		t.Fatalf("status %d", status)
+		t.Fatalf("status of a request in a forwarding loop = %d, want 508", status)
 	}
 	awaitOverloadWarning(m, "route a cannot be served: its requests are caught in a forwarding loop")
 }

@@ -101,7 +101,7 @@ func TestAnAdministratorOverseesTemporaryAccess(t *testing.T) {
 		mesh.Apply(yaml)
 		ana.awaits(console("/access/requests"), why, "Inactive", "0 users have temporary access")
 		if got := inactiveMemberships(t, mesh); !strings.Contains(got[id], why) || got[extension] != got[id] || len(got) != 2 {
-			t.Errorf("the inactive memberships: %q, want %q", got, why)
+			t.Errorf("inactive memberships = %q, want both memberships, with the reason %q", got, why)
 		}
 		ana.opens(own+"requests/"+id).is(http.StatusOK, why, "gives you no access", "!You have access")
 		bob.opens(own+"requests/"+id).is(http.StatusOK, "!has access")

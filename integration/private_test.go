@@ -59,11 +59,12 @@ upstreams:
 	answers("with a node", nodetest.EchoHost, http.StatusOK)
 	echo := here.Verifies(bob)
 	if got := http.Header(echo.Headers).Get("X-Token"); echo.ServedBy != "plant" || got != "the token of the plant" {
-		t.Errorf("the application got the secret %q from region %s", got, echo.ServedBy)
+		t.Errorf("the application got the secret %q from region %s, want the plant's token from region plant",
+			got, echo.ServedBy)
 	}
 
-	t.Log("a stream outlives its token")
-	mesh.Eventually("the leader knows who is signed in", func() bool { return len(mesh.SignedIn()) == 1 })
+	t.Log("a stream through the private proxy outlives its session token")
+	mesh.Eventually("the leader lists Bob as signed in", func() bool { return len(mesh.SignedIn()) == 1 })
 	stream := here.Events(bob)
 	for range 12 { // advance in short steps, so that a failed renewal is retried in time
 		mesh.Drift(10 * time.Minute)
@@ -74,13 +75,13 @@ upstreams:
 
 	select {
 	case <-stream:
-		t.Error("the stream has ended")
+		t.Error("the stream ended, want it to stay open across session renewals")
 	default:
 	}
 
 	ssh := mesh.SSHCA("echo-ssh")
 
-	t.Log("its data directory and its seal open only the secrets of its region")
+	t.Log("the private proxy's data directory and seal decrypt only the secrets of its own region")
 	plant.Stop()
 	mesh.OutlastSilence()
 	loot := rob(t, plant)
@@ -91,13 +92,13 @@ upstreams:
 
 	loot.wantState(replica)
 	if err := replica.Close(); err != nil {
-		t.Error(err)
+		t.Errorf("close the stolen replica: %v", err)
 	}
 	loot.has("secret assert/plant/echo*/user-token", "secret assert/plant/echo*/affinity")
 
 	for _, name := range slices.Sorted(maps.Keys(loot.wanted)) {
 		if strings.HasPrefix(name, "secret ") && !strings.HasPrefix(name, "secret assert/plant/echo*/") {
-			t.Errorf("the thief has the %s", name)
+			t.Errorf("the private proxy's disk reveals the %s, want only the secrets of its own region and routes", name)
 		}
 	}
 	loot.worthNothing()
@@ -110,11 +111,11 @@ upstreams:
 			key, err := cryptossh.NewPublicKey(ed25519.NewKeyFromSeed(seed).Public())
 			return err == nil && strings.Contains(public, base64.StdEncoding.EncodeToString(key.Marshal()))
 		}) {
-			t.Errorf("the node lacks the SSH %s", what)
+			t.Errorf("the private proxy's disk lacks the private key of the SSH %s, which its route needs", what)
 		}
 	}
 
-	t.Log("its revocation stops renewals only on its own hosts")
+	t.Log("revoking the private proxy stops session renewals only on its own hosts")
 	mesh.RevokeNode("plant-1")
 	mesh.Drift(70 * time.Minute)
 	answers("after the revocation", nodetest.EchoHost, http.StatusUnauthorized)

@@ -116,10 +116,10 @@ func TestANodeThatDoesNotUnderstandTheStateServesNobody(t *testing.T) {
 		awaitProblem(mesh, control, cause, says)
 		resp, err := ana.Try(proxy, nodetest.EchoHost, "/whoami")
 		if err != nil || resp.StatusCode != http.StatusServiceUnavailable {
-			t.Errorf("%s: a request: %v, %v", cause, resp, err)
+			t.Errorf("problem %s: got response %v and error %v, want 503", cause, resp, err)
 		}
 		if r := rolloutOf(t, mesh, at); r.InForce != 0 || r.Complete || !strings.Contains(r.Behind[0].Problem, says) {
-			t.Errorf("%s: rollout: %v", cause, r)
+			t.Errorf("problem %s: rollout = %v, want it incomplete, in force on no node, and naming the problem", cause, r)
 		}
 	}
 
@@ -130,7 +130,7 @@ func TestANodeThatDoesNotUnderstandTheStateServesNobody(t *testing.T) {
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("an open stream goes on")
+		t.Error("a stream stays open on the node that cannot parse the state, want it closed")
 	}
 
 	ref, spec := resource.Ref{Kind: "Zone", Name: "new"}, []byte(`{"kind":"Zone","name":"new","planet":"mars"}`)
@@ -165,7 +165,7 @@ func TestALostGroupKeyIsNotReplaced(t *testing.T) {
 
 	commitOffline(t, control, func(s store.Reader) store.Txn {
 		if _, err := s.Get(t.Context(), path); err == nil {
-			t.Error("the leader has made a new key for the group")
+			t.Error("the leader generated a new key for the control group, want the missing key left alone")
 		}
 		return store.Txn{Puts: []store.Entry{group}}
 	})

@@ -105,7 +105,7 @@ func wantProfileWarnings(t *testing.T, mesh *nodetest.Mesh, when string, want ..
 
 	slices.Sort(got)
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Errorf("%s (-want +got):\n%s", when, diff)
+		t.Errorf("profile warnings %s (-want +got):\n%s", when, diff)
 	}
 }
 
@@ -167,7 +167,7 @@ func TestNewLeaderKnowsTheLastSnapshotAndWhoSavedIt(t *testing.T) {
 	_, err := backup.State(t.Context(), client) // read the state as "iapmesh migrate store" does, which must not count as a snapshot
 	must.Do(t, err)
 	if at, exported := lastSnapshotMetric(mesh.Leader()); exported {
-		t.Errorf("before the first snapshot, the metric says %s", at)
+		t.Errorf("last-snapshot metric before the first snapshot = %s, want it absent", at)
 	}
 
 	letPass(mesh, 80*oneDay, mesh.Regions()...)
@@ -182,7 +182,7 @@ func TestNewLeaderKnowsTheLastSnapshotAndWhoSavedIt(t *testing.T) {
 	})
 
 	mesh.Leader().Stop()
-	mesh.Eventually("the new leader exports the time", func() bool {
+	mesh.Eventually("the new leader's metrics have the time of the last snapshot", func() bool {
 		at, _ := lastSnapshotMetric(mesh.Leader())
 		return at.After(before)
 	})

@@ -173,7 +173,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 	for name, p := range protocols {
 		for i, c := range []rateCaller{ana, ana, bob} {
 			if answer, _ := p.send(c); !strings.HasPrefix(answer, p.served) {
-				t.Errorf("%s, request %d within the rate: %s", name, i, answer)
+				t.Errorf("%s, request %d within the rate limit: got %q, want the prefix %q", name, i, answer, p.served)
 			}
 		}
 		for range 3 {
@@ -181,7 +181,8 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 			seconds, _ := strconv.Atoi(retry)
 			if !strings.HasPrefix(answer, p.refused) || !strings.Contains(answer, "per hour. Try again in") ||
 				seconds < 1 || seconds > 1800 {
-				t.Errorf("%s, beyond the rate: Retry-After %q: %s", name, retry, answer)
+				t.Errorf("%s beyond the rate limit: got Retry-After %q and the response %q, want 1 to 1800 seconds and the prefix %q",
+					name, retry, answer, p.refused)
 			}
 		}
 	}
@@ -190,10 +191,10 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 		series := fmt.Sprintf("iapmesh_requests_refused_total{code=\"%d\",reason=\"rate_limited\"} %d\n", code,
 			3*routes)
 		if !strings.Contains(here.Metrics(), series) {
-			t.Errorf("the metrics lack %s", series)
+			t.Errorf("the node's metrics do not contain the series %s", series)
 		}
 	}
-	mesh.Eventually("each route has the record of a refusal, which names the user", func() bool {
+	mesh.Eventually("each route has an audit record of Ana's rate-limited request", func() bool {
 		routes := map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: anaSession.Subject, Kind: "decision"}) {
 			if d := scenario.Decode(t, r); d.Decision == audit.Deny && d.Reason == "over the route's rate limit of 2/h" {
@@ -222,7 +223,7 @@ func TestRequestThroughARelayCountsOnce(t *testing.T) {
 		})
 		for i, want := range []int{http.StatusOK, http.StatusOK, http.StatusTooManyRequests} {
 			if got := ana.Poll(at, nodetest.EchoHost, "/plant-limited"); got != want {
-				t.Errorf("%s, request %d: %d, want %d", at.Name, i, got, want)
+				t.Errorf("status of request %d at %s = %d, want %d", i, at.Name, got, want)
 			}
 		}
 	}

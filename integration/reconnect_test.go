@@ -58,7 +58,7 @@ func awaitStop(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, s *nodetes
 	t.Helper()
 	mesh.Eventually(r.Name+" is not ready: "+reason, func() bool { return strings.Contains(r.Unready(), reason) })
 	if status := s.Poll(r, nodetest.EchoHost, "/whoami"); status == http.StatusOK {
-		t.Errorf("%s still serves", r.Name)
+		t.Errorf("%s still serves the session although it is not ready, want the request refused", r.Name)
 	}
 }
 
@@ -66,7 +66,7 @@ func awaitStop(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, s *nodetes
 func awaitRejoin(t *testing.T, r *nodetest.Region) {
 	t.Helper()
 	if err := r.AwaitEnd(); !node.StartsAnew(err) {
-		t.Fatalf("%s did not rejoin: %v", r.Name, err)
+		t.Fatalf("%s exited with %v, want an error that makes it rejoin", r.Name, err)
 	}
 	r.Start()
 	r.AwaitReady()
@@ -76,7 +76,7 @@ func awaitRemoval(t *testing.T, r *nodetest.Region, text string) {
 	t.Helper()
 	err := r.AwaitEnd()
 	if _, removed := errors.AsType[*membership.RemovedError](err); !removed || !strings.Contains(err.Error(), text) {
-		t.Fatalf("%s ended with %v, want %q", r.Name, err, text)
+		t.Fatalf("%s exited with %v, want a RemovedError that contains %q", r.Name, err, text)
 	}
 }
 
@@ -110,7 +110,7 @@ func backUpRaft(t *testing.T, r *nodetest.Region) (putBack func()) {
 // Terms are derived from the clock.
 func awaitLaterTerm(mesh *nodetest.Mesh) {
 	term := mesh.Status().Term
-	mesh.Eventually("the clock has passed the term", func() bool { return uint64(time.Now().Unix()) > term })
+	mesh.Eventually("the clock's Unix time is past the current Raft term", func() bool { return uint64(time.Now().Unix()) > term })
 }
 
 func TestProxiesFollowRestoreAfterRotations(t *testing.T) {
@@ -133,7 +133,7 @@ func TestProxiesFollowRestoreAfterRotations(t *testing.T) {
 	restoreNewMesh(mesh.In("eu-west"), saved)
 	awaitStop(t, mesh, running, ana, "the mesh was restored")
 
-	t.Log("a restart without contact does not bring the old view back")
+	t.Log("a proxy that restarts while it is cut off does not go back to its old view")
 	mesh.Cut("running")
 	running.Stop()
 	running.Start()
@@ -144,23 +144,23 @@ func TestProxiesFollowRestoreAfterRotations(t *testing.T) {
 	awaitSignIn(mesh, running)
 	blocks(t, mesh, running, "bob@example.com")
 
-	t.Log("a proxy that was off is named until it confirms that it has stopped")
+	t.Log("a proxy that was off is listed as unconfirmed until it confirms that it has stopped serving")
 	namesOff := func(zone string) bool {
 		change := mesh.Apply(mesh.Configuration() + "---\n{kind: Zone, name: " + zone + "}\n")
 		if err := mesh.WatchRollout(change, true); err != nil {
-			t.Errorf("--wait: %v", err)
+			t.Errorf("wait for the rollout: %v", err)
 		}
 		return slices.ContainsFunc(change.Unconfirmed, func(n *iapmeshv1.NodeBehind) bool { return n.Name == "off-1" })
 	}
 	awaitStatusText(mesh, "off-1 in off is quarantined, but has not confirmed it")
 	if !namesOff("before") {
-		t.Error("--wait does not name the proxy that may still serve")
+		t.Error("the rollout does not list off-1 as unconfirmed, although it may still be serving")
 	}
 	off.Start()
 	awaitStop(t, mesh, off, ana, "the mesh was restored")
 	awaitStatusText(mesh, "off-1 in off is quarantined and has stopped serving users")
 	if namesOff("after") {
-		t.Error("--wait names a proxy that has stopped")
+		t.Error("the rollout lists off-1 as unconfirmed, although it has confirmed that it stopped serving")
 	}
 
 	off.Release()
@@ -196,14 +196,14 @@ func TestYoungerProxiesReportAndRejoinAfterRestore(t *testing.T) {
 	restoreNewMesh(control, saved)
 	awaitStop(t, mesh, young, ana, "the mesh was restored")
 	awaitStatusText(mesh, "no record of lost-key-1, young-1, which stopped serving")
-	mesh.Eventually("the block is applied", func() bool { return mesh.Pending().Revoked.GetUsers() == 1 })
+	mesh.Eventually("the restored mesh has learned of Bob's block", func() bool { return mesh.Pending().Revoked.GetUsers() == 1 })
 	mesh.Confirm()
 
 	for id, want := range map[string]iapmeshv1.KeyState{
 		leaked.ID: iapmeshv1.KeyState_KEY_STATE_REVOKED, suspended.ID: iapmeshv1.KeyState_KEY_STATE_SUSPENDED,
 	} {
 		if key := mesh.Key(id).Key; key.State != want {
-			t.Errorf("key %s is %s", key.Name, key.State)
+			t.Errorf("state of the key %s after the restore = %s, want %v", key.Name, key.State, want)
 		}
 	}
 	awaitRejoin(t, young)
@@ -244,12 +244,13 @@ func TestForgottenProxiesStopOrRejoinAfterLostCommits(t *testing.T) {
 	awaitSignIn(mesh, young)
 	awaitSignIn(mesh, old)
 
-	mesh.Eventually("the former audit log is uploaded", func() bool {
+	mesh.Eventually("the audit log of the proxy's former identity is uploaded", func() bool {
 		_, err := os.Stat(filepath.Join(young.DataDir(), "spool", "former", former))
 		return os.IsNotExist(err)
 	})
 	if proof := scenario.ProveLog(t, mesh, former); !proof.Complete {
-		t.Errorf("the former audit log: %v, %v", proof.Err, proof.OpenEnds)
+		t.Errorf("verification of the former identity's audit log: error = %v, open ends = %v; want a complete proof",
+			proof.Err, proof.OpenEnds)
 	}
 
 	awaitStatusText(mesh, "denials are in force again")
@@ -296,13 +297,13 @@ func TestRevokedProxyIsNamedUntilItConfirms(t *testing.T) {
 	mesh.Cut("edge")
 	mesh.RevokeNode("edge-1")
 	if got := mesh.RevokeWithoutWaiting(ana).Unconfirmed; len(got) != 1 || got[0].Problem != "revoked" {
-		t.Errorf("unconfirmed while it is cut off: %v", got)
+		t.Errorf("unconfirmed nodes while the revoked proxy is cut off = %v, want only that proxy", got)
 	}
 
 	mesh.Heal("edge")
 	awaitRemoval(t, edge, "was revoked")
 	if got := mesh.RevokeWithoutWaiting(ana).Unconfirmed; len(got) != 0 {
-		t.Errorf("unconfirmed after it has exited: %v", got)
+		t.Errorf("unconfirmed nodes after the revoked proxy has exited = %v, want none", got)
 	}
 
 	control := mesh.In("eu-west")
@@ -310,7 +311,7 @@ func TestRevokedProxyIsNamedUntilItConfirms(t *testing.T) {
 	control.Stop()
 	control.Start()
 	if got := mesh.RevokeWithoutWaiting(ana).Unconfirmed; len(got) != 0 {
-		t.Errorf("unconfirmed after a restart of the leader: %v", got)
+		t.Errorf("unconfirmed nodes after a restart of the leader = %v, want none", got)
 	}
 }
 
@@ -366,10 +367,10 @@ func TestProxyInLostEpochStops(t *testing.T) {
 	awaitStatusText(mesh, "edge-1 is not ready: its view is from an epoch")
 	behind := mesh.RevokeWithoutWaiting(ana).Behind
 	if !slices.ContainsFunc(behind, func(n *iapmeshv1.NodeBehind) bool { return n.Name == "edge-1" }) {
-		t.Errorf("a revocation counts as in force on the proxy; behind: %v", behind)
+		t.Errorf("nodes behind on the revocation = %v, want edge-1 among them", behind)
 	}
 	if atControl.Poll(mesh.In("eu-west"), nodetest.EchoHost, "/whoami") == http.StatusOK {
-		t.Error("a session from the lost epoch outlasts the revocation")
+		t.Error("the control node serves a session from the lost epoch after the revocation, want it refused")
 	}
 }
 
@@ -390,7 +391,7 @@ func TestSurvivingControlNodeReportsAndEndsAfterRestore(t *testing.T) {
 	})
 	survivor.Stop()
 	if got := mesh.Pending().Revoked.GetUsers(); got != 1 {
-		t.Errorf("%d users are blocked, want the one that only the survivor knew", got)
+		t.Errorf("%d users are blocked, want 1: the user whom only the surviving node knew as blocked", got)
 	}
 }
 
@@ -461,7 +462,7 @@ func TestProxyFindsReplacedControlNodesThroughJoinAddresses(t *testing.T) {
 		_, err := mesh.TryTransferLeadership(next.Config().Name)
 		return err == nil
 	})
-	mesh.Eventually("the old one is revoked", func() bool { return mesh.TryRevokeNode("old-1") == nil })
+	mesh.Eventually("the old control node is revoked", func() bool { return mesh.TryRevokeNode("old-1") == nil })
 	old.Stop()
 	mesh.OutlastSilence()
 	activateNextCA(mesh)
@@ -472,6 +473,6 @@ func TestProxyFindsReplacedControlNodesThroughJoinAddresses(t *testing.T) {
 	edge.EventuallyRefuses(bob)
 	awaitSignIn(mesh, edge)
 	if edge.NodeID() != id {
-		t.Error("the proxy has a new identity")
+		t.Error("the proxy's node ID changed, want it to keep its identity")
 	}
 }

@@ -32,14 +32,14 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 	survivor.EventuallyRefuses(bob) // wait, because a quorum could commit the block without the survivor
 
 	if _, err := survivor.Recover(); !fault.Is(err, fault.Conflict) {
-		t.Errorf("recover beside the node that runs: %v, want Conflict", err)
+		t.Errorf("Recover while the node is running: got error %v, want Conflict", err)
 	}
 
 	mesh.In("us-east").Stop()
 	mesh.In("ap-south").Stop() // both nodes are lost permanently, so there is no quorum
 	survivor.Stop()
 	if _, err := mesh.In("edge").Recover(); !fault.Is(err, fault.Invalid) {
-		t.Errorf("recover from a node that holds no state: %v, want Invalid", err)
+		t.Errorf("Recover on a proxy, which holds no state: got error %v, want Invalid", err)
 	}
 
 	made, err := survivor.Recover(keyring.Denial{Kind: keyring.DenySubject, Value: "dev/carol", Block: true,
@@ -49,13 +49,13 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 	}
 	if !slices.ContainsFunc(made.Status.Refused,
 		func(d *iapmeshv1.Denial) bool { return d.Value == "dev/carol" && d.Block }) {
-		t.Errorf("what the audit log remembers is not refused: %v", made.Status.Refused)
+		t.Errorf("denials after the recovery = %v, want the block of dev/carol from the audit log", made.Status.Refused)
 	}
 	if made.Status.Revision.Epoch != 2 || len(made.Status.Nodes) != 1 || made.Status.Nodes[0].Name != "edge-1" {
-		t.Errorf("recovered: %v", made.Status)
+		t.Errorf("status after the recovery = %v, want epoch 2 and only the node edge-1", made.Status)
 	}
 	if names, err := os.ReadDir(filepath.Join(made.Before, "wal")); err != nil || len(names) == 0 {
-		t.Errorf("the old engine was not kept in %s: %v", made.Before, err)
+		t.Errorf("the old Raft log was not kept in %s (read error: %v)", made.Before, err)
 	}
 
 	survivor.Start()
@@ -108,7 +108,7 @@ func TestASurvivorReadsTheTrailsOnItsOwnDisk(t *testing.T) {
 	survivor.Start()
 	survivor.AwaitReady()
 	mesh.Block(bob.Subject)
-	mesh.Eventually("the audit log remembers bob", func() bool {
+	mesh.Eventually("the audit log has Bob's block", func() bool {
 		return slices.ContainsFunc(mesh.AuditLog(time.Now().Add(-time.Hour)),
 			func(d keyring.Denial) bool { return d.Value == bob.Subject })
 	})
@@ -122,7 +122,7 @@ func TestASurvivorReadsTheTrailsOnItsOwnDisk(t *testing.T) {
 	if !slices.ContainsFunc(made.Status.Refused, func(d *iapmeshv1.Denial) bool {
 		return d.Kind == "user" && d.Value == bob.Subject && d.Block && d.Source == keyring.FromAuditLog
 	}) {
-		t.Errorf("refused: %v, want bob, of whom its own trails know", made.Status.Refused)
+		t.Errorf("denials after the recovery = %v, want Bob's block from the local audit log", made.Status.Refused)
 	}
 	survivor.Start()
 	mesh.Confirm()
@@ -146,19 +146,19 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 	}
 	survivor.Start()
 
-	mesh.Eventually("the list", func() bool {
+	mesh.Eventually("the recovered mesh has a leader", func() bool {
 		status, err := mesh.TryStatus()
 		return err == nil &&
 			status.Leader != ""
 	})
 	if refused := mesh.Pending().Refused; len(refused) != 0 {
-		t.Fatalf("the survivor knows already: %v", refused)
+		t.Fatalf("denials before us-east has reported = %v, want none", refused)
 	}
 
 	behind.Start() // the node still has the block in its Raft log
 	var removed *membership.RemovedError
 	if err := behind.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
-		t.Errorf("the node that was left behind ended with %v", err)
+		t.Errorf("the node that was left out of the recovery exited with %v, want a RemovedError with the state left", err)
 	}
 
 	told := false
@@ -167,7 +167,7 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 			d.Source == "node/"+removed.NodeID
 	}
 	if !told {
-		t.Errorf("refused: %v, want mallory, of whom us-east has told", mesh.Pending().Refused)
+		t.Errorf("pending denials = %v, want Mallory's block as reported by us-east", mesh.Pending().Refused)
 	}
 	mesh.Confirm()
 	blocks(t, mesh, survivor, "mallory@example.com")
@@ -184,7 +184,7 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 		unconfirmed = append(unconfirmed, n.Region+": "+n.Problem)
 	}
 	if want := []string{"ap-south: replaced by a restore"}; !slices.Equal(unconfirmed, want) {
-		t.Errorf("unconfirmed nodes: %q, want %q", unconfirmed, want)
+		t.Errorf("unconfirmed nodes = %q, want %q", unconfirmed, want)
 	}
 }
 
@@ -198,7 +198,7 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 	saved := mesh.Save("mesh.snapshot")
 	mesh.Block(bob.Subject)
 	var reported []keyring.Denial
-	mesh.Eventually("the audit log remembers bob", func() bool {
+	mesh.Eventually("the audit log has Bob's block", func() bool {
 		reported = mesh.AuditLog(time.Now().Add(-time.Hour))
 		return slices.ContainsFunc(reported, func(d keyring.Denial) bool {
 			return d.Kind == keyring.DenySubject && d.Value == bob.Subject && d.Block
@@ -221,7 +221,8 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 
 	if err := mesh.TryConfirm(); !fault.Is(err, fault.Conflict) ||
 		!strings.Contains(err.Error(), "has not reported its denials yet: edge-1") {
-		t.Errorf("confirmed before the proxy could tell what it remembers: %v", err)
+		t.Errorf("confirm the restore before the proxy has reported its denials: got error %v, want Conflict that names edge-1",
+			err)
 	}
 	mesh.Heal("edge")
 
@@ -236,13 +237,13 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 		"us-east-1": iapmeshv1.NodeState_NODE_STATE_LEFT, "ap-south-1": iapmeshv1.NodeState_NODE_STATE_LEFT,
 	} {
 		if states[name] != want {
-			t.Errorf("%s is %s, want %s", name, states[name], want)
+			t.Errorf("state of %s after the restore = %s, want %s", name, states[name], want)
 		}
 	}
 
 	// The proxy learns of the restore from the new control node, and stops serving from its old view.
 	closed(t, mesh, []string{"edge"}, ana, bob, mallory)
-	mesh.Eventually("the proxy has told that mallory is blocked", func() bool {
+	mesh.Eventually("the proxy has reported that Mallory is blocked", func() bool {
 		for _, d := range mesh.Pending().Refused {
 			if d.Kind == "user" && d.Value == mallory.Subject && strings.HasPrefix(d.Source, "node/") {
 				return true
@@ -286,7 +287,7 @@ func TestANodeTellsAllThatItRemembers(t *testing.T) {
 	anew.Rebootstrap(saved)
 	anew.Start()
 
-	mesh.Eventually("the list", func() bool {
+	mesh.Eventually("the restored mesh has a leader", func() bool {
 		status, err := mesh.TryStatus()
 		return err == nil &&
 			status.Leader != ""
@@ -321,18 +322,18 @@ func TestARestoreIntoAUsedEpochSaysWhichEpochToUse(t *testing.T) {
 	anew.Start()
 
 	const advice = "edge-1 is in epoch 2: restore again with --epoch 3"
-	mesh.Eventually("the status says it", func() bool {
+	mesh.Eventually("the mesh's status advises restoring with --epoch 3", func() bool {
 		status, _ := mesh.TryStatus()
 		return slices.ContainsFunc(status.GetWarnings(),
 			func(w *iapmeshv1.Warning) bool { return strings.Contains(w.Text, advice) })
 	})
 	if problems := mesh.Pending().Problems; len(problems) != 1 || !strings.Contains(problems[0], advice) {
-		t.Errorf("the list says %q", problems)
+		t.Errorf("problems of the pending restore = %q, want only the advice %q", problems, advice)
 	}
 	if err := mesh.TryConfirm(); !fault.Is(err, fault.Conflict) || !strings.Contains(err.Error(), advice) {
-		t.Errorf("confirm: %v", err)
+		t.Errorf("confirm the restore: got error %v, want Conflict with %q", err, advice)
 	}
 	if why := mesh.In("edge").Unready(); !strings.Contains(why, "the mesh was restored") {
-		t.Errorf("the proxy has not stopped: /readyz says %q", why)
+		t.Errorf("/readyz of the proxy = %q, want it unready because \"the mesh was restored\"", why)
 	}
 }

@@ -27,12 +27,12 @@ func TestAnApplicationOfOneRegionIsServedInAll(t *testing.T) {
 
 	for _, region := range mesh.Regions() {
 		if echo := region.Verifies(ana); echo.ServedBy != there.Name {
-			t.Errorf("%s: node of region %q has connected to the application", region.Name, echo.ServedBy)
+			t.Errorf("request through %s reached the application from region %q, want us-east", region.Name, echo.ServedBy)
 		}
 	}
 	stream := here.Stream(ana)
 
-	mesh.Eventually("both nodes have a record of each request, and name each other", func() bool {
+	mesh.Eventually("both nodes have an audit record of each request that names the other node", func() bool {
 		sent, received := map[string]bool{}, map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision", Route: "echo"}) {
 			switch d := scenario.Decode(t, r); {
@@ -54,7 +54,7 @@ func TestAnApplicationOfOneRegionIsServedInAll(t *testing.T) {
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("the stream goes on after the revocation")
+		t.Error("the stream stays open after the user was revoked, want it closed")
 	}
 	here.EventuallyRefuses(ana)
 
@@ -64,9 +64,9 @@ func TestAnApplicationOfOneRegionIsServedInAll(t *testing.T) {
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("the stream goes on after the revocation of the node that has connected to the application")
+		t.Error("the stream stays open after the node in the upstream's region was revoked, want it closed")
 	}
-	mesh.Eventually("nobody else connects to the application", func() bool {
+	mesh.Eventually("requests get 502, because no other node may connect to the upstream", func() bool {
 		return bob.Poll(here, nodetest.EchoHost, "/") == http.StatusBadGateway
 	})
 }

@@ -119,11 +119,11 @@ func TestJoinTokenIsRehearsedWithoutUsingTheKey(t *testing.T) {
 	})
 	for _, r := range joins {
 		if strings.Contains(string(r.Record), "refused") {
-			t.Errorf("a rehearsal is in the audit log: %s", r.Record)
+			t.Errorf("a refused dry run is in the audit log, want none: %s", r.Record)
 		}
 	}
 	if uses := mesh.Key(secret.ID()).Key.Uses; uses != 1 {
-		t.Errorf("the key has %d uses", uses)
+		t.Errorf("uses of the key = %d, want 1: dry runs must not count", uses)
 	}
 }
 

@@ -54,7 +54,7 @@ func BenchmarkRelayed(b *testing.B) {
 							for range each {
 								res, err := way.client.Get(way.url)
 								if err != nil || res.StatusCode != http.StatusOK {
-									b.Errorf("%s: %v, %v", way.url, res, err)
+									b.Errorf("GET %s: got response %v and error %v, want 200", way.url, res, err)
 									return
 								}
 								_, _ = io.Copy(io.Discard, res.Body)
@@ -75,6 +75,6 @@ func BenchmarkRelayed(b *testing.B) {
 	}
 
 	if !isRelaying(near) {
-		b.Error("nothing was relayed")
+		b.Error("the relay has no relayed connection, so the benchmark did not measure relaying")
 	}
 }

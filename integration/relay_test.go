@@ -42,7 +42,7 @@ func startRelayed(t testing.TB, relays int) *relayed {
 // only to the relays.
 func (m *relayed) cutsHome() {
 	m.home.CutSpares()
-	m.Eventually("the site is connected to its relays alone", func() bool {
+	m.Eventually("the site is connected only to the relays", func() bool {
 		r := m.Node("plant-1").GetReport().GetDialOut()
 		return int(r.GetConnected()) == len(m.relays) && r.Links[0].Relayed && r.Links[0].NodeName == "eu-west-1"
 	})
@@ -54,7 +54,7 @@ func isRelaying(r *nodetest.Region) bool {
 
 // takeActiveRelay waits until a relay has a connection, removes that relay from m.relays, and returns it.
 func (m *relayed) inUse() (r *nodetest.Region) {
-	m.Eventually("a proxy relays", func() bool {
+	m.Eventually("one of the relays has a relayed connection", func() bool {
 		i := slices.IndexFunc(m.relays, isRelaying)
 		if i >= 0 {
 			r = m.relays[i]
@@ -93,9 +93,9 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 	m.cutsHome()
 
 	if echo := m.home.EventuallyServes(ana); echo.ServedBy != "plant" {
-		t.Errorf("a node of region %q has connected to the application", echo.ServedBy)
+		t.Errorf("the request reached the application from region %q, want \"plant\"", echo.ServedBy)
 	}
-	m.Eventually("the site has decided by the real caller", func() bool {
+	m.Eventually("the site's audit record names the original proxy, not the relay", func() bool {
 		return slices.ContainsFunc(m.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision"}),
 			func(r *iapmeshv1.QueryResponse) bool {
 				d := scenario.Decode(t, r)
@@ -103,7 +103,7 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 			})
 	})
 
-	m.Eventually("doctor has asked the site through the relay", func() bool {
+	m.Eventually("doctor has checked the site through the relay", func() bool {
 		return slices.ContainsFunc(diagnose(t, m.Mesh), func(c *iapmeshv1.Check) bool {
 			return slices.Contains(c.Nodes, "plant/plant-1") && c.Object == "connection to node eu-west-1" &&
 				c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK
@@ -117,7 +117,7 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 	})
 	if metrics := relay.Metrics(); !strings.Contains(metrics, `iapmesh_relay_requests_total{result="ok"}`) ||
 		strings.Contains(metrics, "\niapmesh_relay_bytes_total 0\n") {
-		t.Error("the relay has counted nothing")
+		t.Error("the relay's metrics count no requests or no bytes, want both")
 	}
 
 	m.Drift(20 * time.Second)
@@ -128,7 +128,7 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 	m.RevokeNode(relay.Config().Name)
 	awaitEnd(t, stream, "a stream through a revoked relay")
 	_ = relay.AwaitEnd()
-	m.Eventually("there is a warning, now that no relay is left", func() bool {
+	m.Eventually("the mesh's status warns that the site cannot connect, now that no relay is left", func() bool {
 		return strings.Contains(fmt.Sprint(m.Status().Warnings), "node plant-1 cannot connect to eu-west-1")
 	})
 }
@@ -155,7 +155,7 @@ func startOrders(t *testing.T) *orders {
 
 		id := path.Base(r.URL.Path)
 		if _, repeated := o.received.LoadOrStore(id, true); repeated {
-			t.Errorf("the application received order %s twice", id)
+			t.Errorf("the application received order %s twice, want once", id)
 			return
 		}
 
@@ -174,7 +174,7 @@ func startOrders(t *testing.T) *orders {
 func (o *orders) comeTo(m *nodetest.Mesh, r *nodetest.Region) {
 	o.client = clientAt(r.SignIn("ana@example.com"), r.Config().Listen.Proxy)
 	o.url = r.URL(nodetest.EchoHost, "/plant-orders/")
-	m.Eventually("the site serves", func() bool { return o.post("", 1) == nil })
+	m.Eventually("the site accepts an order", func() bool { return o.post("", 1) == nil })
 }
 
 func (o *orders) post(query string, size int) error {
@@ -203,13 +203,13 @@ func (o *orders) survive(stopping func() *nodetest.Region, moved func()) {
 	for _, size := range []int{10, 100 << 10} { // a small request uses the shared connection, and a large one gets its own
 		users.Go(func() {
 			if err := o.post("?slow", size); err != nil {
-				o.t.Errorf("a request of %d bytes that was under way: %v", size, err)
+				o.t.Errorf("an in-flight request of %d bytes failed while the node stopped: %v", size, err)
 			}
 		})
 		users.Go(func() {
 			for !over.Load() {
 				if err := o.post("", size); err != nil {
-					o.t.Errorf("a request of %d bytes: %v", size, err)
+					o.t.Errorf("a new request of %d bytes failed while the node stopped: %v", size, err)
 					return
 				}
 			}
@@ -232,14 +232,14 @@ func TestNoRequestFailsWhenARelayStops(t *testing.T) {
 	m.cutsHome()
 	o.comeTo(m.Mesh, m.home)
 	o.survive(m.inUse, func() {
-		m.Eventually("new requests take another relay", func() bool { return slices.ContainsFunc(m.relays, isRelaying) })
+		m.Eventually("new requests use another relay", func() bool { return slices.ContainsFunc(m.relays, isRelaying) })
 	})
 
 	second := m.inUse()
 	m.Cut(second.Name) // simulates a crash
-	m.Eventually("its connections have ended", func() bool { return !isRelaying(second) })
+	m.Eventually("the connections of the crashed relay have closed", func() bool { return !isRelaying(second) })
 	if err := o.post("", 10); err != nil {
-		t.Errorf("the first request after a crash: %v", err)
+		t.Errorf("the first request after the relay crashed failed: %v", err)
 	}
 	m.Heal(second.Name)
 }
@@ -261,10 +261,10 @@ func TestNoRelayedRequestFailsWhenTheEntranceStops(t *testing.T) {
 
 	o.comeTo(m, far)
 	if !slices.ContainsFunc([]*nodetest.Region{m.In("eu-west"), first, second}, isRelaying) {
-		t.Fatal("no proxy relays")
+		t.Fatal("no proxy has a relayed connection, want the far proxy to use a relay")
 	}
 	o.survive(func() *nodetest.Region { return first }, func() {
-		m.Eventually("the site has come to the second proxy", func() bool {
+		m.Eventually("the site has connected to the second proxy", func() bool {
 			return strings.Contains(second.Metrics(), `iapmesh_entrance_connections{caller="site"}`)
 		})
 	})

@@ -60,14 +60,14 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 
 	groups := &iapmeshv1.ListRecipientGroupsResponse{}
 	if err := call("CustodyService/ListAudiences", groups); err != nil || len(groups.RecipientGroups) == 0 {
-		t.Errorf("ListAudiences: %v, %v", groups, err)
+		t.Errorf("ListAudiences (old name) = %v, %v; want the recipient groups", groups, err)
 	}
 	if err := call("ControlService/TransferLead", &emptypb.Empty{}); !fault.Is(err, fault.Denied) ||
 		!strings.Contains(err.Error(), "operator") {
-		t.Errorf("TransferLead: %v, want that it needs an operator", err)
+		t.Errorf("TransferLead (old name) by a viewer: got error %v, want Denied because it needs an operator", err)
 	}
 	if err := call("AdminService/WhoAmI", &emptypb.Empty{}); !strings.Contains(fmt.Sprint(err), "ListAdmins") {
-		t.Errorf("WhoAmI: %v, want its successor", err)
+		t.Errorf("WhoAmI (removed): got error %v, want one that names ListAdmins", err)
 	}
 
 	var listed []*reflectionv1.ServiceResponse
@@ -84,6 +84,6 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 	}))
 	if len(listed) == 0 || slices.ContainsFunc(listed,
 		func(s *reflectionv1.ServiceResponse) bool { return strings.Contains(s.Name, "CustodyService") }) {
-		t.Errorf("reflection lists %v", listed)
+		t.Errorf("services listed by reflection = %v, want some, and not the old CustodyService", listed)
 	}
 }

@@ -23,7 +23,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	eu, us, ap := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy"), mesh.AddNode("ap-south", "proxy")
 	first, bob := eu.SignIn("ana@example.com"), us.SignIn("bob@example.com")
 	second := ap.SignIn("ana@example.com")
-	mesh.Eventually("the leader knows who is signed in", func() bool { return len(mesh.SignedIn()) == 3 })
+	mesh.Eventually("the leader lists all three sign-ins", func() bool { return len(mesh.SignedIn()) == 3 })
 
 	for _, r := range mesh.Regions() {
 		r.EventuallyServes(bob)
@@ -66,7 +66,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 		"of nobody":           mesh.LogoutToken("", "", nil),
 	} {
 		if status, body := eu.ReportLogout(token); status != http.StatusBadRequest {
-			t.Errorf("%s: %d %s", name, status, body)
+			t.Errorf("logout token (%s): got status %d with body %q, want 400", name, status, body)
 		}
 	}
 	eu.Serves(first, http.StatusOK)
@@ -74,7 +74,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	// Log out one of the provider's sessions: the second browser's.
 	if status, body := eu.ReportLogout(mesh.LogoutToken(first.Subject, mesh.ProviderSessions("ana@example.com")[0],
 		nil)); status != http.StatusOK {
-		t.Fatalf("%d %s", status, body)
+		t.Fatalf("logout of one session: got status %d with body %q, want 200", status, body)
 	}
 
 	began := time.Now()
@@ -82,13 +82,13 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	for _, r := range mesh.Regions() {
 		r.EventuallyRefuses(second)
 	}
-	t.Logf("in every region after %s", time.Since(began))
+	t.Logf("the session ended in every region after %s", time.Since(began))
 	us.Serves(first, http.StatusOK)
 
 	// Log out all of the user's sessions.
 	valid = mesh.LogoutToken(first.Subject, "", nil) // get a new token, because a logout token expires after two minutes
 	if status, body := us.ReportLogout(valid); status != http.StatusOK {
-		t.Fatalf("%d %s", status, body)
+		t.Fatalf("logout of all sessions: got status %d with body %q, want 200", status, body)
 	}
 	for _, r := range mesh.Regions() {
 		r.EventuallyRefuses(first)
@@ -96,10 +96,10 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	}
 
 	again := eu.SignIn("ana@example.com")
-	mesh.Eventually("the leader knows this sign-in",
+	mesh.Eventually("the leader lists Ana's new sign-in",
 		func() bool { return slices.Contains(mesh.SignedIn(), "ana@example.com") })
 	if status, body := us.ReportLogout(valid); status != http.StatusOK {
-		t.Errorf("again: %d %s", status, body)
+		t.Errorf("replay of the logout token: got status %d with body %q, want 200", status, body)
 	}
 	eu.Serves(again, http.StatusOK)
 
@@ -107,12 +107,12 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	status, created := us.SCIM(http.MethodPost, "Users", `{"userName": "Ana@example.com", "active": true}`)
 	var user struct{ ID string }
 	if err := json.Unmarshal([]byte(created), &user); err != nil || status != http.StatusCreated {
-		t.Fatalf("%d %s: %v", status, created, err)
+		t.Fatalf("create the SCIM user: got status %d with body %q (decode error: %v), want 201", status, created, err)
 	}
 	eu.Serves(again, http.StatusOK)
 	if status, body := ap.SCIM(http.MethodPatch, "Users/"+user.ID,
 		`{"Operations": [{"op": "Replace", "path": "active", "value": "False"}]}`); status != http.StatusOK {
-		t.Errorf("%d %s", status, body)
+		t.Errorf("deactivate the SCIM user: got status %d with body %q, want 200", status, body)
 	}
 	for _, r := range mesh.Regions() {
 		r.EventuallyRefuses(again)
@@ -121,7 +121,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 
 	mesh.Cut("eu-west")
 	if status, body := ap.ReportLogout(mesh.LogoutToken(again.Subject, "", nil)); status != http.StatusServiceUnavailable {
-		t.Errorf("without a leader: %d %s", status, body)
+		t.Errorf("logout without a leader: got status %d with body %q, want 503", status, body)
 	}
 }
 
@@ -135,7 +135,7 @@ func TestSharedSignalsEndSessions(t *testing.T) {
 	const revoked, disabled, changed = "caep/event-type/session-revoked", "risc/event-type/account-disabled",
 		"caep/event-type/credential-change"
 	ana, bob := eu.SignIn("ana@example.com"), us.SignIn("bob@example.com")
-	mesh.Eventually("the leader knows who is signed in", func() bool { return len(mesh.SignedIn()) == 2 })
+	mesh.Eventually("the leader lists both sign-ins", func() bool { return len(mesh.SignedIn()) == 2 })
 	_, sub, _ := strings.Cut(ana.Subject, "/")
 	byAddress := map[string]any{"format": "email", "email": "ana@example.com"}
 	issuer := mesh.ProviderIssuer()
@@ -166,7 +166,7 @@ func TestSharedSignalsEndSessions(t *testing.T) {
 			"https://schemas.openid.net/secevent/" + changed: map[string]any{"change_type": "create"}})), 202, ""},
 	} {
 		if status, body := eu.SendSignal(tc.bearer, tc.token); status != tc.status || !strings.Contains(body, tc.answer) {
-			t.Errorf("%s: %d %s", name, status, body)
+			t.Errorf("signal (%s): got status %d with body %q, want %v with %q", name, status, body, tc.status, tc.answer)
 		}
 	}
 	eu.Serves(ana, http.StatusOK)
@@ -174,7 +174,7 @@ func TestSharedSignalsEndSessions(t *testing.T) {
 	for name, end := range map[string]func(){
 		"sent, by address": func() {
 			if status, body := us.SendSignal(nodetest.SignalToken, mesh.Signal(disabled, byAddress, nil)); status != 202 {
-				t.Errorf("%d %s", status, body)
+				t.Errorf("push an account-disabled signal: got status %d with body %q, want 202", status, body)
 			}
 		},
 		"fetched, by subject, with a device": func() {
@@ -185,18 +185,19 @@ func TestSharedSignalsEndSessions(t *testing.T) {
 			query := url.Values{"iss": {issuer}, "sid": {mesh.ProviderSessions("ana@example.com")[0]}}
 			resp := bob.Get(eu, nodetest.SignInHost, "/.iapmesh/providers/dev/frontchannel_logout?"+query.Encode())
 			if resp.StatusCode != http.StatusOK || resp.Header.Get("X-Frame-Options") != "" {
-				t.Errorf("%s: %v", resp.Status, resp.Header)
+				t.Errorf("front-channel logout: got %s with the headers %v, want 200 without X-Frame-Options",
+					resp.Status, resp.Header)
 			}
 		},
 	} {
 		before := len(mesh.SignedIn()) // an earlier sign-in of Ana's may still be valid
 		ana := eu.SignIn("ana@example.com")
-		mesh.Eventually("the leader knows this sign-in", func() bool { return len(mesh.SignedIn()) > before })
+		mesh.Eventually("the leader lists Ana's new sign-in", func() bool { return len(mesh.SignedIn()) > before })
 		end()
 		for _, r := range mesh.Regions() {
 			r.EventuallyRefuses(ana)
 			r.Serves(bob, http.StatusOK)
 		}
-		t.Log(name)
+		t.Logf("the case %q ended the session in every region", name)
 	}
 }

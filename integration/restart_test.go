@@ -52,12 +52,13 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 				res, err := client.Get(mesh.In("eu-west").URL(nodetest.EchoHost, "/whoami"))
 				if err != nil {
 					failed.Store(true)
-					t.Error(err)
+					t.Errorf("a request failed during the restarts: %v", err)
 					return
 				}
 				if text, err := io.ReadAll(res.Body); err != nil || res.StatusCode != http.StatusOK {
 					failed.Store(true)
-					t.Errorf("%s %.200s: %v", res.Status, text, err)
+					t.Errorf("request during the restarts: got %s with body %.200q (read error: %v), want 200",
+						res.Status, text, err)
 				}
 				res.Body.Close()
 				served.Add(1)
@@ -74,12 +75,12 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 			defer close(stopped)
 			r.Stop()
 		}()
-		mesh.Eventually("load balancers can notice", func() bool {
+		mesh.Eventually("/readyz reports that the node is stopping", func() bool {
 			status, why := r.Health()
 			return status == http.StatusServiceUnavailable && strings.Contains(why, "this node is stopping")
 		})
 		if got, err := readiness.Recv(); got.GetStatus() != healthv1.HealthCheckResponse_NOT_SERVING {
-			t.Errorf("gRPC readiness of %s while it drains: %v, %v", r.Name, got, err)
+			t.Errorf("gRPC readiness of %s while it drains = %v, %v; want NOT_SERVING", r.Name, got, err)
 		}
 		<-stopped
 		r.Start()
@@ -109,7 +110,7 @@ func TestAStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
 	var stopping sync.WaitGroup
 	defer stopping.Wait()
 	stopping.Go(eu.Stop)
-	mesh.Eventually("the node refuses connections", func() bool {
+	mesh.Eventually("the stopping node refuses new connections", func() bool {
 		other, err := new(net.Dialer).DialContext(t.Context(), "tcp", address)
 		if err == nil {
 			other.Close()
@@ -119,7 +120,7 @@ func TestAStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
 
 	_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: echo.example.com\r\n\r\n") // a failed write shows in the response check
 	if text, err := io.ReadAll(c); !strings.HasPrefix(string(text), "HTTP/1.1 308") {
-		t.Errorf("a client that has connected before gets %q, %v", text, err)
+		t.Errorf("a client that connected before the stop got %q (error: %v), want a 308 redirect", text, err)
 	}
 }
 

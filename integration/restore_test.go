@@ -32,7 +32,7 @@ func blocks(t *testing.T, mesh *nodetest.Mesh, region *nodetest.Region, user str
 	mesh.Eventually(region.Name+" blocks "+user, func() bool {
 		resp := region.TrySignIn(user)
 		if resp.StatusCode == http.StatusOK {
-			t.Fatalf("%s: %s, who is blocked, signs in", region.Name, user)
+			t.Fatalf("%s: the blocked user %s signed in, want the sign-in refused", region.Name, user)
 		}
 		return resp.Header.Get("X-Iapmesh-Response") == "blocked"
 	})
@@ -67,7 +67,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	mesh.Apply(strings.ReplaceAll(mesh.Configuration(), "hosts: [billing.localhost]",
 		"hosts: [elsewhere.localhost]"))
 	if resp := ana.Get(mesh.In("eu-west"), nodetest.FinanceHost, "/"); resp.StatusCode != http.StatusNotFound {
-		t.Fatalf("billing after it was moved: %s", resp.Status)
+		t.Fatalf("status of the billing host after its route was moved = %s, want 404", resp.Status)
 	}
 
 	mesh.RevokeKey(thiefKey, iapmeshv1.Cascade_CASCADE_KEEP)
@@ -78,7 +78,8 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	status := mesh.Restore(saved, mesh.AuditLog(time.Now().Add(-time.Hour))...)
 	if status.Restoration.Phase != iapmeshv1.RestorationPhase_RESTORATION_PHASE_AWAITING_CONFIRMATION ||
 		status.Revision.Epoch != 2 {
-		t.Fatalf("phase %s in epoch %d", status.Restoration.Phase, status.Revision.Epoch)
+		t.Fatalf("after the restore: phase %s in epoch %d, want awaiting confirmation in epoch 2",
+			status.Restoration.Phase, status.Revision.Epoch)
 	}
 
 	var keys, nodes []string
@@ -90,10 +91,10 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	}
 	if got := strings.Join(keys, " "); strings.Contains(got, "thief") || strings.Contains(got, "later") ||
 		!strings.Contains(got, "loyal") || !strings.Contains(got, "bootstrap") {
-		t.Errorf("keys to be confirmed: %s", got)
+		t.Errorf("keys awaiting confirmation = %s, want loyal and bootstrap, and neither thief nor later", got)
 	}
 	if got := strings.Join(nodes, " "); got != "loyal-1" {
-		t.Errorf("nodes to be confirmed: %s", got)
+		t.Errorf("nodes awaiting confirmation = %s, want only loyal-1", got)
 	}
 
 	refused := ""
@@ -102,7 +103,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	}
 	for _, want := range []string{"key " + thiefKey, "user " + bob.Subject, "node "} {
 		if !strings.Contains(refused, want) {
-			t.Errorf("what stays refused does not name %s:\n%s", want, refused)
+			t.Errorf("the denials that survive the restore do not include %q:\n%s", want, refused)
 		}
 	}
 
@@ -110,38 +111,40 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("an open stream of before goes on")
+		t.Error("a stream from before the restore stays open, want it closed")
 	}
 
 	closed(t, mesh, control, ana, bob)
-	mesh.Eventually("loyal-1, which is quarantined, serves nobody", func() bool {
+	mesh.Eventually("the quarantined proxy loyal-1 refuses all requests", func() bool {
 		return ana.Poll(mesh.In("loyal"), nodetest.EchoHost, "/whoami") >= 400 &&
 			mesh.In("loyal").Visit(nodetest.EchoHost, "/whoami").StatusCode >= 400
 	})
 
 	if err := mesh.TryJoin("late-1", "thief"); err == nil {
-		t.Error("a node joins by a revoked key")
+		t.Error("a node joined with a revoked key, want the join refused")
 	}
 	if err := mesh.TryJoin("late-2", "loyal"); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "an administrator must check it") {
-		t.Errorf("a node joins before the confirmation: %v", err)
+		t.Errorf("join before the confirmation: got error %v, want Unavailable with \"an administrator must check it\"",
+			err)
 	}
 	mesh.ForgeKey("forged")
 	if err := mesh.TryJoin("late-0", "forged"); !fault.Is(err, fault.Unauthenticated) ||
 		strings.Contains(err.Error(), "operator") {
-		t.Errorf("whoever proves no key hears: %v", err)
+		t.Errorf("join with a forged key: got error %v, want Unauthenticated without a mention of the operator", err)
 	}
 
 	if got := mesh.Node("loyal-1").Node.State; got != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
-		t.Errorf("loyal-1 is %s before the confirmation", got)
+		t.Errorf("state of loyal-1 before the confirmation = %s, want quarantined", got)
 	}
 
 	other := mesh.Save("other.snapshot") // a snapshot can be saved even while the restore awaits confirmation
 	if _, err := mesh.TryRestore(other); !fault.Is(err, fault.Conflict) {
-		t.Errorf("another snapshot meanwhile: %v, want Conflict", err)
+		t.Errorf("restore another snapshot before the confirmation: got error %v, want Conflict", err)
 	}
 	if again := mesh.Restore(saved); again.Restoration.Phase != iapmeshv1.RestorationPhase_RESTORATION_PHASE_AWAITING_CONFIRMATION || again.Revision.Epoch != 2 {
-		t.Errorf("the same snapshot again: %s in epoch %d", again.Restoration.Phase, again.Revision.Epoch)
+		t.Errorf("restoring the same snapshot again: phase %s in epoch %d, want still awaiting confirmation in epoch 2",
+			again.Restoration.Phase, again.Revision.Epoch)
 	}
 
 	mesh.Confirm()
@@ -158,34 +161,36 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 
 	if resp := ana.Get(mesh.In("eu-west"), nodetest.FinanceHost,
 		"/"); resp.StatusCode != http.StatusUnauthorized {
-		t.Errorf("billing after the restore: %s, want 401: its route is back", resp.Status)
+		t.Errorf("status of the billing host after the restore = %s, want 401 because its route is back", resp.Status)
 	}
-	mesh.Eventually("loyal-1 is back", func() bool {
+	mesh.Eventually("loyal-1 is live and active again", func() bool {
 		n := mesh.Node("loyal-1")
 		return n.Live && n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE
 	})
 	if got := mesh.Node("thief-1"); got.Node.State != iapmeshv1.NodeState_NODE_STATE_REVOKED {
-		t.Errorf("thief-1 is %s", got.Node.State)
+		t.Errorf("state of thief-1 after the restore = %s, want revoked", got.Node.State)
 	}
 
 	if err := mesh.TryJoin("late-3", "thief"); err == nil || fault.Is(err, fault.Unavailable) {
-		t.Errorf("a node joins by a revoked key after the confirmation: %v", err)
+		t.Errorf("join with a revoked key after the confirmation: got error %v, want a permanent refusal", err)
 	}
 	if err := mesh.TryJoin("late-4", "later"); err == nil || fault.Is(err, fault.Unavailable) {
-		t.Errorf("a node joins by key %s, which the snapshot does not know: %v", laterKey, err)
+		t.Errorf("join with the key %s, which is newer than the snapshot: got error %v, want a permanent refusal",
+			laterKey, err)
 	}
 	if err := mesh.TryJoin("late-5", "loyal"); err != nil {
-		t.Errorf("a node does not join by key %s, which was confirmed: %v", trustedKey, err)
+		t.Errorf("join with the confirmed key %s: got error %v, want success", trustedKey, err)
 	}
 
 	// Restoring the same file after the confirmation starts a new restore, which also keeps all revocations.
 	if again := mesh.Restore(saved, keyring.Denial{Kind: keyring.DenyKey, Value: trustedKey,
 		Source: keyring.FromAuditLog}); again.Revision.Epoch != 3 || len(again.Keys) == 0 {
-		t.Errorf("a second restoration: epoch %d, keys %v", again.Revision.Epoch, again.Keys)
+		t.Errorf("second restore: epoch %d with the keys %v awaiting confirmation, want epoch 3 and some keys",
+			again.Revision.Epoch, again.Keys)
 	}
 	for _, k := range mesh.Pending().Keys {
 		if k.Id == thiefKey || k.Id == trustedKey {
-			t.Errorf("key %s (%s) is to be confirmed", k.Id, k.Name)
+			t.Errorf("the revoked key %s (%s) awaits confirmation after the second restore, want it left out", k.Id, k.Name)
 		}
 	}
 }
@@ -229,7 +234,7 @@ func TestARestoreOutlivesItsLeader(t *testing.T) {
 		done <- result{status, err}
 	}()
 
-	mesh.Eventually("the mesh is closed",
+	mesh.Eventually("the follower reports that the mesh was restored",
 		func() bool { return follower.Answer(nodetest.EchoHost, "/whoami") == "restored" })
 	leader.Stop()
 
@@ -237,13 +242,14 @@ func TestARestoreOutlivesItsLeader(t *testing.T) {
 	select {
 	case got = <-done:
 	case <-time.After(2 * nodetest.Patience):
-		t.Fatal("the restore does not end")
+		t.Fatal("timed out waiting for the restore to return after the leader stopped")
 	}
 	if got.err != nil {
 		t.Fatal(got.err)
 	}
 	if s := got.status; s.Restoration.Phase != iapmeshv1.RestorationPhase_RESTORATION_PHASE_AWAITING_CONFIRMATION || s.Revision.Epoch != 2 || len(s.Keys) != 301 {
-		t.Errorf("%s in epoch %d, %d keys to be confirmed", s.Restoration.Phase, s.Revision.Epoch, len(s.Keys))
+		t.Errorf("after the restore: phase %s in epoch %d with %d keys; want awaiting confirmation in epoch 2 with 301 keys",
+			s.Restoration.Phase, s.Revision.Epoch, len(s.Keys))
 	}
 
 	leader.Start() // the former leader must also refuse users until the confirmation

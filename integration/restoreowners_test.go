@@ -40,7 +40,7 @@ func TestLaterOwnerCanDeleteAResourceAfterARestore(t *testing.T) {
 			resp, err := config.DeleteResource(t.Context(),
 				&iapmeshv1.DeleteResourceRequest{Kind: "Zone", Name: "z", Owner: new("later")})
 			if err != nil || resp.Kept {
-				t.Errorf("the resource is not deleted: %v, %v", resp, err)
+				t.Errorf("DeleteResource by the later owner = %v, %v; want the resource deleted", resp, err)
 			}
 		})
 	}

@@ -25,7 +25,7 @@ func TestARevocationIsSaidToBeInForceEverywhereOnlyWhenEveryNodeRefusesTheUser(t
 	mesh.AwaitRollout(rollout)      // returns, because the other nodes have the revocation and this region is silent
 	select {
 	case err := <-everywhere:
-		t.Fatalf("said to be in force everywhere while %s is cut off: %v", away.Name, err)
+		t.Fatalf("WatchRollout returned while %s is cut off (error: %v), want it to keep waiting", away.Name, err)
 	default:
 	}
 

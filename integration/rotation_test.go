@@ -29,34 +29,36 @@ func TestAKeyRotatesByItself(t *testing.T) {
 	first := mesh.IssueScheduled("edge", mesh.NewSecret().PublicKey(), 8*time.Second, rotator)
 
 	var inFile keyring.ProvisioningSecret
-	mesh.Eventually("two rotations", func() bool {
+	mesh.Eventually("the key has been rotated twice", func() bool {
 		data, err := os.ReadFile(file)
 		if err != nil {
 			return false
 		}
 		if inFile, err = keyring.ParseSecret(string(data)); err != nil {
-			t.Errorf("the file was seen half written: %v", err)
+			t.Errorf("the key file cannot be parsed, so it was not written atomically: %v", err)
 		}
 		return len(mesh.Keys("edge")) >= 3
 	})
 
 	for _, k := range mesh.Keys("edge") {
 		if k.Id == first.Id && (k.Successor == "" || k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE) {
-			t.Errorf("the first key is %v, successor %q", k.State, k.Successor)
+			t.Errorf("the first key is %v with the successor %q, want it no longer active and with a successor",
+				k.State, k.Successor)
 		}
 		if k.Id != first.Id && (k.ProposedBy == "" || k.Rotator != first.Rotator) {
-			t.Errorf("key %s was made by %q, its rotator is %q", k.Id, k.ProposedBy, k.Rotator)
+			t.Errorf("key %s was proposed by %q and has the rotator %q, want a proposer and the first key's rotator",
+				k.Id, k.ProposedBy, k.Rotator)
 		}
 	}
 
-	mesh.Eventually("both phases of a rotation in the audit log", func() bool {
+	mesh.Eventually("the audit log has both phases of a rotation", func() bool {
 		seen := map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "rotation"}) {
 			for _, action := range []string{"key.propose", "key.rotate"} {
 				seen[action] = seen[action] || strings.Contains(r.String(), action)
 			}
 			if secret := inFile.String(); strings.Contains(r.String(), secret[len("iapk_")+17:]) {
-				t.Error("the audit log holds a secret")
+				t.Error("an audit record contains the key's secret")
 			}
 		}
 		return seen["key.propose"] && seen["key.rotate"]
@@ -104,7 +106,7 @@ func dialOwner(t *testing.T, mesh *nodetest.Mesh) *profile.Client {
 func mustCommit(t *testing.T, err error) {
 	t.Helper()
 	if fault.Is(err, fault.Conflict) {
-		t.Log(err)
+		t.Logf("ignoring a conflict, which a retried call can cause: %v", err)
 	} else if err != nil {
 		t.Fatal(err)
 	}
@@ -142,15 +144,15 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 		if region != rotator {
 			if err := propose(region, next); !fault.Is(err, fault.Denied) ||
 				!strings.Contains(err.Error(), "not its rotator") {
-				t.Errorf("%s proposes: %v, want denied", region.Name, err)
+				t.Errorf("ProposeSuccessor by %s: got error %v, want Denied with \"not its rotator\"", region.Name, err)
 			}
 			continue
 		}
-		mesh.Eventually("the key is due",
+		mesh.Eventually("the rotator's proposal is accepted",
 			func() bool { return propose(region, next) == nil })
 		for _, other := range []*nodetest.Region{mesh.In("eu-west"), mesh.In("ap-south")} {
 			if err := complete(other, next); !fault.Is(err, fault.Denied) {
-				t.Errorf("%s completes: %v, want denied", other.Name, err)
+				t.Errorf("CompleteRotation by %s: got error %v, want Denied", other.Name, err)
 			}
 		}
 
@@ -169,19 +171,19 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 
 		before := retryAfter()
 		early := mesh.StartNodeByKey(file, "edge", "proxy")
-		mesh.Eventually("it is told to come again", func() bool { return retryAfter() != before })
+		mesh.Eventually("the early join has been asked to retry", func() bool { return retryAfter() != before })
 		if err := complete(region, next); err != nil {
-			t.Errorf("the rotator completes: %v", err)
+			t.Errorf("CompleteRotation by the rotator: got error %v, want success", err)
 		}
 		early.AwaitReady()
 	}
 
 	keys := 0
-	mesh.Eventually("the first key and its successor", func() bool {
+	mesh.Eventually("the mesh lists the first key and its successor", func() bool {
 		keys = len(mesh.Keys("edge"))
 		return keys >= 2
 	})
 	if keys != 2 {
-		t.Errorf("%d keys, want the first and its successor", keys)
+		t.Errorf("the mesh has %d keys named edge, want 2: the first key and its successor", keys)
 	}
 }

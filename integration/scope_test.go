@@ -86,13 +86,13 @@ func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
 		func(r *iapmeshv1.IssueKeyRequest) { r.RouteSelector = "echo" })})
 	wide := mesh.AddNodeWith("wide", nodetest.NodeOptions{Key: mesh.IssueKey("all", nil)})
 	if n := narrow.Node(); n.RouteSelector != "echo" {
-		t.Fatalf("its selector is %q", n.RouteSelector)
+		t.Fatalf("route selector of the scoped node = %q, want \"echo\"", n.RouteSelector)
 	}
 
 	bob := home.SignIn("bob@example.com")
 	narrow.EventuallyServes(bob)
 	if status := narrow.Status("", nodetest.FinanceHost, "/"); status != http.StatusMisdirectedRequest {
-		t.Errorf("it answers for a route that it does not serve: %d", status)
+		t.Errorf("status at the scoped node for a route outside its scope = %d, want 421", status)
 	}
 	ana := narrow.SignIn("ana@example.com") // the node signs the assertion with its own scope's key, which verifies at its host
 	home.Serves(ana, http.StatusOK)
@@ -107,17 +107,17 @@ func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
 	} {
 		forged := takeOver(t, tc.from.DataDir()).forge(t, bob.Subject, at)
 		if got := home.Status(forged, nodetest.EchoHost, "/whoami"); got != tc.echo {
-			t.Errorf("what %s signed, at echo: %d, want %d", tc.from.Name, got, tc.echo)
+			t.Errorf("session forged with the key of %s: status at echo = %d, want %d", tc.from.Name, got, tc.echo)
 		}
 		if got := home.Status(forged, nodetest.FinanceHost, "/"); got != tc.billing {
-			t.Errorf("what %s signed, at billing: %d, want %d", tc.from.Name, got, tc.billing)
+			t.Errorf("session forged with the key of %s: status at billing = %d, want %d", tc.from.Name, got, tc.billing)
 		}
 	}
 
 	// Rebinding cannot widen the scope: a node can be bound only to a key for the same routes.
 	every := mesh.IssueKey("every", nil)
 	if err := narrow.Rebind(every); err == nil {
-		t.Error("it was bound to a key for every route")
+		t.Error("the scoped node was rebound to a key for all routes, want Rebind refused")
 	}
 }
 
@@ -159,6 +159,6 @@ func TestANodeThatWasAwayForDaysComesBack(t *testing.T) {
 	b.Start()
 	var removed *membership.RemovedError
 	if err := b.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
-		t.Errorf("it ended by %v", err)
+		t.Errorf("the node that was away for a week exited with %v, want a RemovedError with the state left", err)
 	}
 }

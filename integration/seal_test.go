@@ -107,7 +107,7 @@ func TestANodeWaitsForTheServiceThatSealsIt(t *testing.T) {
 	vault.answer(http.StatusServiceUnavailable)
 	if _, err := bootstrap.Init(t.Context(), bootstrap.InitConfig{Config: c, TrustDomain: "mesh.test",
 		Admin: "ana"}); !fault.Is(err, fault.Unavailable) {
-		t.Fatalf("founding a mesh does not wait, it fails: %v", err)
+		t.Fatalf("Init while Vault is unavailable: got error %v, want Unavailable without waiting", err)
 	}
 
 	vault.answer(0)
@@ -123,25 +123,26 @@ func TestANodeWaitsForTheServiceThatSealsIt(t *testing.T) {
 		_, err := node.NewIn(t.Context(), c, node.Env{Logger: slog.New(slog.NewTextHandler(log, nil))})
 		opened <- err
 	}()
-	waittest.Eventually(t, "it lives and is not ready, and says why", func() bool {
+	waittest.Eventually(t, "the node is live but not ready, and /readyz names the key provider", func() bool {
 		return probe(t, c, "/healthz") == `200 {"status":"ok"}` &&
 			strings.Contains(probe(t, c, "/readyz"), "hashivault://mesh")
 	})
-	waittest.Eventually(t, "it has tried three times", func() bool { return vault.called() >= before+3 })
+	waittest.Eventually(t, "the node has tried Vault three times", func() bool { return vault.called() >= before+3 })
 
 	if n := log.count("waiting for a key provider"); n != 1 {
-		t.Errorf("it says so %d times", n)
+		t.Errorf("\"waiting for a key provider\" was logged %d times, want once", n)
 	}
 
 	vault.answer(0)
 	if err := <-opened; err != nil {
-		t.Fatalf("it does not open once the service is there: %v", err)
+		t.Fatalf("NewIn after Vault became available: got error %v, want success", err)
 	}
 	if log.count("key_provider=hashivault://mesh") != 1 {
-		t.Error("it does not say who opened it")
+		t.Error("the log does not name Vault exactly once as the key provider that unsealed the node")
 	}
 	if got := probe(t, c, "/healthz"); !strings.Contains(got, "refused") {
-		t.Errorf("the address is not free for the node: %s", got)
+		t.Errorf("GET /healthz after NewIn returned = %s, want the connection refused so that the node can use the address",
+			got)
 	}
 }
 
@@ -175,7 +176,7 @@ func TestAnotherKeeperOpensWhereTheServiceDoesNot(t *testing.T) {
 	log := new(logbook)
 	if _, err := node.NewIn(t.Context(), c,
 		node.Env{Logger: slog.New(slog.NewTextHandler(log, nil))}); err != nil || log.count("key_provider="+key) != 1 {
-		t.Errorf("%v", err)
+		t.Errorf("NewIn while Vault is down: got error %v, want success and a log line that names the key file", err)
 	}
 }
 
@@ -188,13 +189,14 @@ func TestWaitingEndsWhereItDoesNotHelp(t *testing.T) {
 	before := vault.answer(http.StatusForbidden)
 	if _, err := node.NewIn(t.Context(), c, node.Env{}); !fault.Is(err, fault.Invalid) ||
 		vault.called() != before+1 {
-		t.Errorf("a service that refuses: %d attempts, %v", vault.called()-before, err)
+		t.Errorf("NewIn when Vault refuses the token: %d attempts and error %v, want 1 attempt and Invalid",
+			vault.called()-before, err)
 	}
 
 	vault.answer(http.StatusServiceUnavailable)
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
 	if _, err := node.NewIn(ctx, c, node.Env{}); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("a node that is stopped while it waits: %v", err)
+		t.Errorf("NewIn cancelled while it waits for Vault: got error %v, want Unavailable", err)
 	}
 }

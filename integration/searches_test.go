@@ -83,7 +83,7 @@ func TestAggregatorsRecordSearches(t *testing.T) {
 		got := awaitSearches(mesh, control, filter)
 		if len(got) != 1 || got[0].Detail["action"] != action ||
 			got[0].Actor.Subject != "admin/"+mesh.Profile().Name {
-			t.Errorf("%s: want one %s, got %+v", filter, action, got)
+			t.Errorf("records of the search %q: want one %s by the administrator, got %+v", filter, action, got)
 		}
 	}
 
@@ -93,7 +93,7 @@ func TestAggregatorsRecordSearches(t *testing.T) {
 	control.Start()
 	control.AwaitReady()
 	if r := awaitSearches(mesh, control, "limit=1")[0]; r.Detail["aggregator"] != storeID {
-		t.Errorf("the record does not name the aggregator: %+v", r)
+		t.Errorf("record of the search = %+v, want it to name the aggregator", r)
 	}
 }
 
@@ -120,7 +120,7 @@ func TestSearchWorksWithFullSpool(t *testing.T) {
 	})
 
 	if len(store.Records(&iapmeshv1.QueryRequest{Kind: "run"})) == 0 {
-		t.Error("the search found nothing")
+		t.Error("a search while the spool is full returned no records, want it to work")
 	}
 
 	mesh.Heal(store.Name)

@@ -106,7 +106,7 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 
 	for _, r := range mesh.Regions() {
 		if status := call(r); status != http.StatusOK {
-			t.Errorf("%s answers %d", r.Name, status)
+			t.Errorf("status of the service's request at %s = %d, want 200", r.Name, status)
 		}
 	}
 

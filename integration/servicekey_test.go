@@ -41,7 +41,7 @@ func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
 	for _, r := range mesh.Regions() {
 		served(r, before)
 		if echo := r.Verifies(before); echo.Claims.Subject != "service/ci" {
-			t.Errorf("%s tells the application that %q calls", r.Name, echo.Claims.Subject)
+			t.Errorf("subject in the assertion from %s = %q, want service/ci", r.Name, echo.Claims.Subject)
 		}
 	}
 
@@ -61,7 +61,7 @@ func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
 	select {
 	case <-download:
 	case <-time.After(nodetest.Patience):
-		t.Error("a download with the revoked key continues")
+		t.Error("a download with the revoked key stays open, want it closed")
 	}
 	mesh.Eventually("the audit log has the calls with the new key", func() bool {
 		return len(mesh.Records(&iapmeshv1.QueryRequest{ProvisioningKey: next.ID(), Kind: "decision"})) > 0

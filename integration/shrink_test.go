@@ -79,6 +79,6 @@ func TestRecoverFromTheControlNodeThatDoesNotVote(t *testing.T) {
 	if !slices.ContainsFunc(mesh.Revocations(), func(r *iapmeshv1.RevocationStatus) bool {
 		return r.Revocation.Value == bob.Subject
 	}) {
-		t.Error("the block is lost")
+		t.Error("Bob's block is missing after the recovery, want it kept")
 	}
 }

@@ -47,7 +47,7 @@ type secrets struct {
 func (s *secrets) want(name string, secret, material []byte) {
 	s.t.Helper()
 	if len(secret) < 16 {
-		s.t.Fatalf("%s: %d bytes: too few to be told from chance", name, len(secret))
+		s.t.Fatalf("the secret %s has only %d bytes, want at least 16 so that it cannot match by chance", name, len(secret))
 	}
 	s.wanted[name], s.material[name] = secret, material
 }
@@ -165,7 +165,7 @@ func (s *stolen) open(name, context string) []byte {
 	s.t.Helper()
 	opened, err := s.sealer.Open(s.loot[name], []byte(context))
 	if err != nil {
-		s.t.Fatalf("%s: with the seal: %v", name, err)
+		s.t.Fatalf("decrypt %s with the node's own seal: %v", name, err)
 	}
 	return opened
 }
@@ -219,7 +219,7 @@ func (s *stolen) wantState(reader store.Reader) {
 	for name, secret := range v.Keyring.Secrets {
 		plain, err := member.Open(v.Keyring, secret.RecipientGroup, secret.Name)
 		if err != nil {
-			s.t.Fatalf("secret %s: with the seal: %v", name, err)
+			s.t.Fatalf("decrypt the secret %s with the node's own key: %v", name, err)
 		}
 		s.want("secret "+name, plain, plain)
 		for i, part := range keysIn(plain) {
@@ -272,7 +272,7 @@ func (s *stolen) has(names ...string) {
 			found = found || strings.HasPrefix(have, name)
 		}
 		if !found {
-			s.t.Errorf("%s: nothing of the kind was looked for", name)
+			s.t.Errorf("the search includes no secret whose name begins with %q", name)
 		}
 	}
 }
@@ -283,11 +283,11 @@ func (s *stolen) worthNothing() {
 	s.t.Helper()
 	for name, secret := range s.wanted {
 		if holds(s.material[name], secret) == "" {
-			s.t.Errorf("%s: is not found in what the seal opens: the search is worth nothing", name)
+			s.t.Errorf("the search does not find the %s even in its unsealed data, so it proves nothing", name)
 		}
 		for file, data := range s.loot {
 			if how := holds(data, secret); how != "" {
-				s.t.Errorf("%s holds the %s (%s)", file, name, how)
+				s.t.Errorf("the stolen file %s contains the %s (encoding: %s)", file, name, how)
 			}
 		}
 	}
@@ -296,7 +296,7 @@ func (s *stolen) worthNothing() {
 	for file, data := range s.loot {
 		for _, known := range []string{nodetest.EchoHost, nodetest.FinanceHost, "ana@example.com", "dev/finance"} {
 			if kind, _ := kindOf(table, file); kind == sealed && bytes.Contains(data, []byte(known)) {
-				s.t.Errorf("%s holds %q in the open", file, known)
+				s.t.Errorf("the sealed file %s contains %q in plain text", file, known)
 			}
 		}
 	}
@@ -310,18 +310,19 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 	c.DataDir = s.dir
 	if _, err := node.NewIn(s.t.Context(), c, node.Env{}); !fault.Is(err, fault.Invalid) ||
 		!strings.Contains(err.Error(), "none of the key providers can unseal it") {
-		s.t.Errorf("the node opens without the key: %v", err)
+		s.t.Errorf("open the stolen directory without its seal key: got error %v, want Invalid with \"none of the key providers can unseal it\"",
+			err)
 	}
 
 	own := filepath.Join(s.t.TempDir(), "own")
 	thief := thiefIn(s.t, own)
 	if err := part(s.dir, thief); err == nil {
-		s.t.Error("the state opens by another seal")
+		s.t.Error("the stolen state opened with the thief's seal, want an error")
 	}
 	keys, err := session.OpenKeys(session.KeysConfig{Node: s.public.NodeID,
 		Dir: filepath.Join(s.dir, "session-keys"), Sealer: thief})
 	if err == nil {
-		s.t.Errorf("the session keys open by another seal: %v", keys)
+		s.t.Errorf("the stolen session keys opened with the thief's seal, want an error: %v", keys)
 	}
 
 	for name, data := range s.loot {
@@ -332,7 +333,7 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 		for _, context := range []string{"", "iapmesh/node-keys/v1", "iapmesh/session-key/v1/" + s.public.NodeID,
 			rotate} {
 			if opened, err := thief.Open(data, []byte(context)); err == nil {
-				s.t.Errorf("%s opens by another seal: %x", name, opened)
+				s.t.Errorf("the stolen file %s decrypted with the thief's seal, want an error: %x", name, opened)
 			}
 		}
 	}
@@ -347,7 +348,8 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 	}
 	if _, err := node.NewIn(s.t.Context(), c, node.Env{}); err == nil ||
 		!strings.Contains(err.Error(), "encrypted with a different key") {
-		s.t.Errorf("the node opens under a seal of the thief's: %v", err)
+		s.t.Errorf("open the stolen directory with the thief's seal file: got error %v, want \"encrypted with a different key\"",
+			err)
 	}
 }
 
@@ -402,7 +404,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	ana := edge.SignIn("ana@example.com")
 	edge.Serves(ana, http.StatusOK)
 	mesh.In("eu-west").Serves(ana, http.StatusOK)
-	mesh.Eventually("the aggregator holds decisions of both", func() bool {
+	mesh.Eventually("the aggregator has decisions from both nodes", func() bool {
 		nodes := map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision",
 			Route: "echo"}) {
@@ -420,7 +422,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	others["provisioning key"] = []byte(provisioning.String())[len("iapk_")+17:]
 	others["provisioning key's seed"] = provisioning.PrivateKey().Seed()
 
-	mesh.Eventually("a secret waits at the rotator", func() bool {
+	mesh.Eventually("the rotator has stored the secret of a pending rotation", func() bool {
 		waiting, err := filepath.Glob(filepath.Join(edge.DataDir(), "rotate", "*.sealed"))
 		return err == nil && len(waiting) > 0
 	})
@@ -434,11 +436,12 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	}
 	proxy.wantState(r)
 	if err := r.Close(); err != nil {
-		t.Error(err)
+		t.Errorf("close the stolen replica: %v", err)
 	}
 
 	if err := proxy.greet(mesh.In("eu-west").API(), ed25519.NewKeyFromSeed(proxy.keys.Node)); err != nil {
-		t.Fatalf("with its true key, the node is not spoken to: this test shows nothing: %v", err)
+		t.Fatalf("connect with the stolen node's real key: got error %v, want success, or else the next check proves nothing",
+			err)
 	}
 
 	_, other, err := ed25519.GenerateKey(nil)
@@ -447,7 +450,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	}
 	if err := proxy.greet(mesh.In("eu-west").API(), other); err == nil ||
 		!strings.Contains(err.Error(), "tls:") {
-		t.Errorf("the certificate alone is enough: %v", err)
+		t.Errorf("connect with the stolen certificate and another key: got error %v, want a TLS error", err)
 	}
 
 	// A node that was quarantined while it was off stores that fact in membership.json.
@@ -455,7 +458,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	away.Stop()
 	away.Quarantine()
 	away.Start()
-	mesh.Eventually("it is told", func() bool {
+	mesh.Eventually("the quarantined node has written membership.json", func() bool {
 		_, err := os.Stat(filepath.Join(away.DataDir(), "membership.json"))
 		return err == nil
 	})
@@ -470,7 +473,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	control := rob(t, mesh.In("eu-west"))
 	before, err := filepath.Glob(filepath.Join(control.config.DataDir, "raft.before-recovery-*"))
 	if err != nil || len(before) != 1 {
-		t.Fatalf("what recover left: %v, %v", before, err)
+		t.Fatalf("Raft directories from before the recovery = %v (error: %v), want exactly one", before, err)
 	}
 
 	for _, dir := range []string{before[0], filepath.Join(control.config.DataDir, "raft")} {
@@ -480,7 +483,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		}
 		control.wantState(engine)
 		if err := engine.Close(); err != nil {
-			t.Error(err)
+			t.Errorf("close the stolen Raft store: %v", err)
 		}
 	}
 
@@ -513,7 +516,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	})
 	if _, err := control.engineIn(filepath.Join(control.dir, filepath.Base(before[0])),
 		thiefIn(t, filepath.Join(t.TempDir(), "own"))); err == nil {
-		t.Error("the state of before the recovery opens by another seal")
+		t.Error("the Raft store from before the recovery opened with the thief's seal, want an error")
 	}
 
 	for _, want := range []struct {
@@ -523,7 +526,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		"raft.before-recovery-*/wal/*.wal"}, {control, "raft/wal/*.wal"}} {
 		if !slices.ContainsFunc(slices.Collect(maps.Keys(want.of.loot)),
 			func(name string) bool { ok, err := path.Match(want.file, name); return ok && err == nil }) {
-			t.Errorf("%s was not searched: none was there", want.file)
+			t.Errorf("no stolen file matches %s, so that kind of file was not searched", want.file)
 		}
 	}
 
@@ -531,10 +534,10 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	// node's identity.
 	for _, s := range []*stolen{proxy, control} {
 		if !bytes.Contains(s.loot.of(auditLog), []byte(ana.Subject)) {
-			t.Error("the audit log does not hold who asked: SECURITY.md says that it does, and this search proves nothing")
+			t.Error("the stolen audit log does not contain the user's subject, although SECURITY.md says that it does, so the search proves nothing")
 		}
 		if !bytes.Contains(s.loot.of(public), []byte(s.public.NodeID)) {
-			t.Error("node.json does not hold the node's id")
+			t.Error("the public files do not contain the node's ID, want it in node.json")
 		}
 	}
 }
@@ -543,7 +546,7 @@ func pemBytes(t *testing.T, text string) []byte {
 	t.Helper()
 	block, _ := pem.Decode([]byte(text))
 	if block == nil {
-		t.Fatal("no PEM")
+		t.Fatal("the key is not in PEM format")
 	}
 	return block.Bytes[len(block.Bytes)-ed25519.SeedSize:] // PKCS #8 ends with the seed
 }

@@ -101,10 +101,11 @@ func stealFiles(t *testing.T, dir string) stolenFiles {
 		rel = filepath.ToSlash(rel)
 		kind, ok := kindOf(table, rel)
 		if !ok {
-			t.Errorf("%s: no file that is known: say in dataDirectory, and in SECURITY.md, what it holds", rel)
+			t.Errorf("unknown file %s in the data directory; describe what it contains in dataDirectory and in SECURITY.md",
+				rel)
 		}
 		if kind == empty && len(data) > 0 {
-			t.Errorf("%s: a lock holds %d bytes", rel, len(data))
+			t.Errorf("the lock file %s has %d bytes, want it empty", rel, len(data))
 		}
 		if len(data) > preallocated { // trim only preallocated logs, because a sealed file may really end in zeros
 			data = bytes.TrimRight(data, "\x00")
@@ -181,12 +182,12 @@ func TestASecretIsFoundInEachEncoding(t *testing.T) {
 				string(pem.EncodeToMemory(&pem.Block{Type: "X", Bytes: bytes.Repeat(inside, 4)})), "\n", `\n`),
 		} {
 			if holds([]byte("..."+text+"..."), secret) == "" {
-				t.Errorf("%s after %d bytes: not found", name, before)
+				t.Errorf("the search does not find the secret encoded as %s at offset %d", name, before)
 			}
 			other := bytes.Clone(secret)
 			other[len(other)/2] ^= 1
 			if holds([]byte("..."+text+"..."), other) != "" {
-				t.Errorf("%s after %d bytes: found what is not there", name, before)
+				t.Errorf("encoding %s at offset %d: the search finds a different secret, which is not in the data", name, before)
 			}
 		}
 	}

@@ -61,7 +61,7 @@ func TestProxyWithOnlyStoredCertificates(t *testing.T) {
 		t.Helper()
 		for _, address := range []string{edge.Config().Listen.Proxy, device} {
 			if got := servedCertificate(t, address, nodetest.EchoHost); got != want {
-				t.Errorf("%s, %s serves %q, want %q", when, address, got, want)
+				t.Errorf("%s, the listener %s serves the certificate %q, want %q", when, address, got, want)
 			}
 		}
 	}
@@ -84,7 +84,7 @@ func TestProxyWithOnlyStoredCertificates(t *testing.T) {
 	series := fmt.Sprintf("iapmesh_host_certificate_expiry_timestamp_seconds{host=%q} %g", nodetest.EchoHost,
 		float64(renewed.NotAfter.Unix()))
 	if !strings.Contains(edge.Metrics(), series) {
-		t.Errorf("the metrics lack %s", series)
+		t.Errorf("the proxy's metrics do not contain the series %s", series)
 	}
 
 	home.Stop()
@@ -105,7 +105,7 @@ func TestNodeWithConsoleReportsExpiredStoredCertificate(t *testing.T) {
 		t.Errorf("the proxy serves %q, want the stored certificate", got)
 	}
 	if got := servedCertificate(t, listen.Console, "new.test"); got == "stored" {
-		t.Error("the console serves the stored certificate")
+		t.Error("the console serves the stored certificate, want it used only by the proxy")
 	}
 
 	mesh.Drift(11 * time.Minute)

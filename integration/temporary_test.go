@@ -73,7 +73,7 @@ func TestAMembershipEndsOnTimeInARegionThatIsCutOff(t *testing.T) {
 	awaitAdmin(mesh, there, edge, http.StatusOK)
 	stream = edge.Stream(there)
 
-	mesh.Eventually("a decision names the request", func() bool {
+	mesh.Eventually("an audit record of a decision names the access request", func() bool {
 		return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{Route: "events"}), func(r *iapmeshv1.QueryResponse) bool {
 			record, _ := audit.Decode(r.Record)
 			return record.Detail["access_requests"] == id
@@ -138,7 +138,7 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 		})
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{RequestId: id, Kind: string(audit.KindAdmin)}) {
 			if record, _ := audit.Decode(r.Record); record.SourceIP != "127.0.0.1" {
-				t.Errorf("a step of the request lacks its source address: %+v", record)
+				t.Errorf("audit record of a step of the request = %+v, want the source address 127.0.0.1", record)
 			}
 		}
 

@@ -116,7 +116,8 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 			if span.Resource["service.name"] != "iapmesh" || span.Resource["cloud.region"] != n.Name ||
 				span.Resource["service.instance.id"] != n.Config().Name || span.Attributes["http.route"] != path ||
 				span.Attributes["iapmesh.request_id"] != id || span.Attributes["iapmesh.decision"] != "allow" {
-				t.Errorf("%s: want the span of %s, got %v of %v", path, n.Name, span.Message, span.Resource)
+				t.Errorf("%s: want the span of the node %s, got the span %v with the resource %v",
+					path, n.Name, span.Message, span.Resource)
 			}
 			span = childOf(span)
 		}
@@ -124,7 +125,7 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 			t.Errorf("%s: want the span of the application, got %v", path, span.Message)
 		}
 
-		mesh.Eventually("the audit record of each node has the trace", func() bool {
+		mesh.Eventually("each node's audit record has the trace ID", func() bool {
 			n := 0
 			for _, r := range mesh.Records(&iapmeshv1.QueryRequest{RequestId: id, Kind: "decision"}) {
 				if scenario.Decode(t, r).TraceID == span.Trace {
@@ -142,7 +143,7 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 		"X-Iapmesh-Relay": {"x", "traces"}}
 	if got := strangerGets(t, mesh, mesh.In("eu-west"), hostile); strings.Contains(got, theirs) ||
 		!regexp.MustCompile(`^00-.{49}-0[02]$`).MatchString(got) {
-		t.Errorf("the application got %q, want a new trace that is not sampled", got)
+		t.Errorf("trace context at the application = %q, want a new trace that is not sampled", got)
 	}
 
 	server.Close()

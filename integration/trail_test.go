@@ -64,16 +64,16 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 	near.Start()
 	near.AwaitReady()
 	if hasEachDecision(near) == 0 {
-		t.Error("none of its records counts as a copy")
+		t.Error("the recovered aggregator reports no copied records, want its records marked as copies")
 	}
 
 	near.Stop()
 	if err := listRangesAs(t.Context(), near.DataDir(), far.Node()); err != nil {
-		t.Errorf("an aggregator asks for copies: %v", err)
+		t.Errorf("ListRanges by an aggregator: got error %v, want success", err)
 	}
 
 	mesh.Drift(time.Minute)
-	mesh.Eventually("status says that records have one copy", func() bool {
+	mesh.Eventually("the mesh's status warns that records have only one copy", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT_COPIES && strings.HasSuffix(w.Text, "is down")
 		})
@@ -106,16 +106,16 @@ func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 	first.AwaitReport() // the machine that reports first is the one that serves
 
 	second.Start()
-	mesh.Eventually("the second says why it serves nobody", func() bool {
+	mesh.Eventually("the clone reports that another process is running as this node", func() bool {
 		return strings.Contains(second.Unready(), "another process is running as this node, at 127.0.0.1 since ")
 	})
 	if resp, err := ana.Try(second, nodetest.EchoHost, "/whoami"); err != nil ||
 		resp.StatusCode != http.StatusServiceUnavailable {
-		t.Errorf("the second answers %v, %v", resp, err)
+		t.Errorf("request to the clone: got response %v and error %v, want 503", resp, err)
 	}
 	first.Serves(ana, http.StatusOK)
 
-	mesh.Eventually("status names it", func() bool {
+	mesh.Eventually("the mesh's status warns that the node is running twice", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(a *iapmeshv1.Warning) bool {
 			return a.Kind == iapmeshv1.WarningKind_WARNING_KIND_COPY && a.Subject == id &&
 				strings.HasPrefix(a.Text, "node px-1 is running twice: at 127.0.0.1")
@@ -126,7 +126,7 @@ func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 	second.AwaitReady()
 	second.Serves(ana, http.StatusOK)
 
-	mesh.Eventually("the aggregator has each decision of both", func() bool {
+	mesh.Eventually("the aggregator has every decision of both machines", func() bool {
 		var allowed []string
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{From: timestamppb.New(since), Node: id}) {
 			if record := scenario.Decode(t, r); record.Kind == audit.KindDecision && record.Decision == audit.Allow {
@@ -150,7 +150,7 @@ func TestACopyOfAControlNodeDoesNotVote(t *testing.T) {
 	first.Start()
 	first.AwaitReady()
 
-	mesh.Eventually("it leads", func() bool {
+	mesh.Eventually("the original node is the leader", func() bool {
 		for _, n := range mesh.Status().Nodes {
 			if n.Leader && n.Node.Name == first.Config().Name {
 				return true
@@ -166,11 +166,11 @@ func TestACopyOfAControlNodeDoesNotVote(t *testing.T) {
 	mesh.Revoke(mesh.In("eu-west").SignIn("bob@example.com"))
 
 	second.Start()
-	mesh.Eventually("the second says why it serves nobody", func() bool {
+	mesh.Eventually("the clone reports that another process is running as this node", func() bool {
 		return strings.Contains(second.Unready(), "another process is running as this node, at ")
 	})
 	if !second.Running() {
-		t.Errorf("it has taken part in elections, and had to end: %v", second.AwaitEnd())
+		t.Errorf("the clone exited with %v, want it to keep running without taking part in elections", second.AwaitEnd())
 	}
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	first.Serves(ana, http.StatusOK)
@@ -189,7 +189,7 @@ func TestAnAggregatorExportsWhatItStores(t *testing.T) {
 	eu.AwaitReady()
 	eu.Serves(ana, http.StatusOK)
 
-	mesh.Eventually("each allowed request is in the file, and the sign-in before the export began", func() bool {
+	mesh.Eventually("the export file has every allowed request, and the sign-in from before the export was configured", func() bool {
 		data, err := os.ReadFile(path)
 		if err != nil {
 			return false

@@ -54,9 +54,9 @@ func TestATruncatedFileIsRebuiltOrNamed(t *testing.T) {
 					node.EventuallyRefuses(ana)
 					node.Stop()
 				case !strings.Contains(err.Error(), named):
-					t.Errorf("%s: the error does not name the file: %v", what, err)
+					t.Errorf("%s: the start failed with %v, want an error that names the file", what, err)
 				default:
-					t.Logf("%s: %v", what, err)
+					t.Logf("%s: the start failed with an error that names the file: %v", what, err)
 				}
 				putBack()
 			}

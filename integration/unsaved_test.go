@@ -39,12 +39,12 @@ func TestProxyAcknowledgesOnlySavedChanges(t *testing.T) {
 	proxy.EventuallyRefuses(ana)
 	mesh.Eventually("status says that the proxy cannot save changes", warns)
 	if got := state.RevisionOf(mesh.Node(proxy.Node().Name).Report.GetRevision()); !got.Before(state.RevisionOf(rollout.Revision)) {
-		t.Errorf("the proxy acknowledges revision %s, which is not on its disk", got)
+		t.Errorf("the proxy acknowledges the revision %s, which it could not save; want an earlier revision", got)
 	}
 
 	if err := os.Remove(file + ".new"); err != nil {
 		t.Fatal(err)
 	}
 	mesh.AwaitRollout(rollout)
-	mesh.Eventually("the warning clears", func() bool { return !warns() })
+	mesh.Eventually("the warning about unsaved changes is gone", func() bool { return !warns() })
 }

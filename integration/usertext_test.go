@@ -45,6 +45,7 @@ func TestStoredSecretsFromWindows(t *testing.T) {
 
 	eu := mesh.In("eu-west")
 	if status := eu.SignIn("ana@example.com").Poll(eu, nodetest.EchoHost, "/keyed"); status != http.StatusOK {
-		t.Errorf("status %d", status)
+		t.Errorf("status of a request with the secret headers = %d, want 200 (418 means that a header had the wrong value)",
+			status)
 	}
 }

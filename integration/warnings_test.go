@@ -26,7 +26,7 @@ func awaitWarnings(t *testing.T, mesh *nodetest.Mesh, want ...string) {
 	var got []*iapmeshv1.Warning
 	defer func() {
 		if t.Failed() {
-			t.Logf("the warnings: %v", got)
+			t.Logf("last warnings in the mesh's status: %v", got)
 		}
 	}()
 

@@ -34,7 +34,8 @@ func TestOnlyAPrivateKeyAllowsAnAbsence(t *testing.T) {
 			Grants: []keyring.Role{keyring.RoleProxy}, Regions: []string{"plant"}, RouteSelector: "plant-*",
 			Private: tc.private, LeaveAfter: tc.after})
 		if (err == nil) != tc.issued || k.AllowsAbsence() != tc.allows {
-			t.Errorf("%+v: allows an absence: %t, %v", tc, k.AllowsAbsence(), err)
+			t.Errorf("case %+v: AllowsAbsence = %t, IssueKey error = %v; want the case's issued and allows values",
+				tc, k.AllowsAbsence(), err)
 		}
 	}
 }
@@ -53,7 +54,8 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 	retired, seen, last := as.order[0], as.order[1], as.order[4]
 	succession, leaf := as.known[last].Succession, as.leaf(last)
 	if _, known := then[last]; known || len(succession) != 4*96 {
-		t.Fatalf("a succession of %d bytes", len(succession))
+		t.Fatalf("succession length = %d bytes, want 4 steps of 96 bytes, for a CA that the stale view lacks",
+			len(succession))
 	}
 
 	// An attacker who has only the retired CA's key forks the succession from that CA.
@@ -105,7 +107,7 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 
 		view := keyring.NewSnapshot(revision.Revision{}, contents)
 		if err := view.VerifyLaterControlNode(tc.leaf, tc.succession, now.Add(tc.later)); (err == nil) != tc.want {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: VerifyLaterControlNode: got error %v, want accepted = %v", name, err, tc.want)
 		}
 	}
 }
@@ -124,7 +126,8 @@ func TestASuccessionKeepsItsNewestSteps(t *testing.T) {
 		if last := as.order[i]; i >= keyring.MaxSuccessions {
 			err := view.VerifyLaterControlNode(as.leaf(last), as.known[last].Succession, now)
 			if (err == nil) != (i == keyring.MaxSuccessions) || len(as.known[last].Succession) != 96*keyring.MaxSuccessions {
-				t.Errorf("after %d rotations: %d bytes, %v", i, len(as.known[last].Succession), err)
+				t.Errorf("after %d rotations: succession = %d bytes, verification error = %v; want MaxSuccessions steps, and success only up to MaxSuccessions rotations",
+					i, len(as.known[last].Succession), err)
 			}
 		}
 	}
@@ -143,10 +146,10 @@ func FuzzSuccession(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, succession []byte) {
 		if view.VerifyLaterControlNode(leaf, succession, now) == nil {
-			t.Error("a control node of another mesh is believed")
+			t.Error("VerifyLaterControlNode accepted a control node of another mesh, want an error")
 		}
 		if _, err := view.VerifyLaterNode(leaf, succession); err == nil {
-			t.Error("a node of another mesh is believed")
+			t.Error("VerifyLaterNode accepted a node of another mesh, want an error")
 		}
 	})
 }

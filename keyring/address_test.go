@@ -41,7 +41,8 @@ func TestAddressBlockMatching(t *testing.T) {
 				keyring.BlockedAddress{Email: "Ana@Example.com", AllProviders: all, Spared: []string{"corp/bob"}}))
 			signIn, session := s.BlockOf(&tc.who), s.RevocationOf(&tc.who, "id", revision.Revision{Epoch: 9})
 			if (signIn != nil) != want || (session != nil) != want {
-				t.Errorf("%s, all providers %t: %v and %v, want refused %t", name, all, signIn, session, want)
+				t.Errorf("%s (all providers = %t): BlockOf = %v, RevocationOf = %v; want refused = %t",
+					name, all, signIn, session, want)
 			}
 		}
 	}
@@ -58,13 +59,13 @@ func TestLiftingAddressBlockKeepsSessionsRevoked(t *testing.T) {
 	s := snapshotWith(lifted)
 
 	if s.BlockOf(who) != nil || s.RevocationOf(who, "", lifted.Revision) != nil {
-		t.Error("the user cannot sign in again")
+		t.Error("the user is still refused after the block was lifted, want new sign-ins allowed")
 	}
 	if s.RevocationOf(who, "", revision.Revision{Epoch: 1, Index: 4}) == nil {
-		t.Error("a session from before counts again")
+		t.Error("a session from before the lift is valid again, want it to stay revoked")
 	}
 	if again := keyring.MergeRevocation(lifted, blockWith()); again.Addresses != "" {
-		t.Errorf("a new block of only the account has the addresses %q", again.Addresses)
+		t.Errorf("addresses of a new account-only block = %q, want none", again.Addresses)
 	}
 }
 
@@ -101,12 +102,14 @@ func TestMergedBlocksCoverBothOriginals(t *testing.T) {
 			"reported": restore(nil, sa.Contents, sb.Denials()),
 		} {
 			if !merged.Refuses(&denial) {
-				t.Fatalf("%s: %q and %q do not settle the denial", how, a.Addresses, b.Addresses)
+				t.Fatalf("%s: the merge of %q and %q does not cover the second block's denial, want it covered",
+					how, a.Addresses, b.Addresses)
 			}
 			for i := range len(accounts) * len(emails) {
 				who := &identity.Identity{Subject: accounts[i/2], Email: emails[i%2]}
 				if want := a.Refuses(who) || b.Refuses(who); (merged.BlockOf(who) != nil) != want {
-					t.Fatalf("%s: %q and %q: want %v refused %t", how, a.Addresses, b.Addresses, who, want)
+					t.Fatalf("%s: wrong result for the merge of %q and %q: want %v refused = %t",
+						how, a.Addresses, b.Addresses, who, want)
 				}
 			}
 		}
@@ -114,6 +117,6 @@ func TestMergedBlocksCoverBothOriginals(t *testing.T) {
 
 	withAddress := snapshotWith(blockWith(keyring.BlockedAddress{Email: blockedEmail})).Denials()[0]
 	if snapshotWith(blockWith()).Refuses(&withAddress) {
-		t.Error("the block of an account settles a denial that also has an address")
+		t.Error("an account-only block covers a denial that also blocks an address, want it not covered")
 	}
 }

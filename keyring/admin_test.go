@@ -17,18 +17,18 @@ func TestAdminCredential(t *testing.T) {
 
 	end := now.Add(keyring.AdminLife)
 	if err := a.Check(end.Add(59 * time.Second)); err != nil {
-		t.Errorf("in its life: %v", err)
+		t.Errorf("Check within the clock skew after expiry: got error %v, want none", err)
 	}
 
 	late := end.Add(time.Minute)
 	wantRefusal(t, a.Check(late), fault.Denied, "expired")
 	if _, err := keyring.RenewAdmin(a, late); !fault.Is(err, fault.Denied) {
-		t.Errorf("renewed after its end: %v", err)
+		t.Errorf("RenewAdmin after expiry: got error %v, want Denied", err)
 	}
 
 	renewed, err := keyring.RenewAdmin(a, end)
 	if err != nil || renewed.Check(late) != nil {
-		t.Errorf("renewed: %v, %v", err, renewed.Check(late))
+		t.Errorf("RenewAdmin at expiry: got error %v, and a later Check %v; want both to succeed", err, renewed.Check(late))
 	}
 
 	revoked, err := keyring.RevokeAdmin(renewed, "left", now.Add(time.Hour))
@@ -37,25 +37,25 @@ func TestAdminCredential(t *testing.T) {
 	}
 	wantRefusal(t, revoked.Check(now), fault.Denied, "revoked")
 	if _, err := keyring.RenewAdmin(revoked, now); !fault.Is(err, fault.Denied) {
-		t.Errorf("a revoked one was renewed: %v", err)
+		t.Errorf("RenewAdmin of a revoked administrator: got error %v, want Denied", err)
 	}
 	if again, err := keyring.RevokeAdmin(revoked, "again", late); err != nil || again.Reason != "left" ||
 		again.RevokedAt != revoked.RevokedAt {
-		t.Errorf("revoked again: %+v, %v", again, err)
+		t.Errorf("second RevokeAdmin = %+v, %v; want the first reason and time kept", again, err)
 	}
 
 	if unset := (&keyring.Admin{}); !fault.Is(unset.Check(now), fault.Denied) {
-		t.Error("a record without expiry counts")
+		t.Error("Check of a record without an expiry did not return Denied, want it refused")
 	}
 }
 
 func TestNewAdminRefuses(t *testing.T) {
 	t.Parallel()
 	if _, err := keyring.NewAdmin("ana@example.com", keyring.Owner, public("ana"), now); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a name that no SPIFFE ID takes: %v", err)
+		t.Errorf("NewAdmin with a name that is not valid in a SPIFFE ID: got error %v, want Invalid", err)
 	}
 	if _, err := keyring.NewAdmin("ana", keyring.Owner, nil, now); !fault.Is(err, fault.Invalid) {
-		t.Errorf("no key: %v", err)
+		t.Errorf("NewAdmin without a key: got error %v, want Invalid", err)
 	}
 }
 
@@ -67,11 +67,11 @@ func TestOnlyAnOwnerMayRestore(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := a.MayRestore(now); fault.Is(err, fault.Denied) == (role == keyring.Owner) {
-			t.Errorf("%s: %v", role, err)
+			t.Errorf("MayRestore for role %s: got error %v, want Denied for every role but owner", role, err)
 		}
 	}
 
 	if _, err := keyring.NewAdmin("ana", "root", public("ana"), now); !fault.Is(err, fault.Invalid) {
-		t.Errorf("an unknown role: %v", err)
+		t.Errorf("NewAdmin with an unknown role: got error %v, want Invalid", err)
 	}
 }

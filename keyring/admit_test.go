@@ -34,16 +34,16 @@ func TestAJoinConsumesAUse(t *testing.T) {
 	}
 	if diff := cmp.Diff([]keyring.Use{{Node: "n-1", Name: "edge-1", At: now}}, once.RecentUses); diff != "" ||
 		once.Uses != 1 || once.State != keyring.KeyActive {
-		t.Errorf("after one of two uses: %+v", once)
+		t.Errorf("key after one of two uses = %+v, want active, with one use recorded for n-1", once)
 	}
 
 	twice, err := keyring.AdmitJoin(once, facts(nil))
 	if err != nil || twice.Uses != 2 || twice.State != keyring.KeyExhausted {
-		t.Errorf("after two of two uses: %+v, %v", twice, err)
+		t.Errorf("key after two of two uses = %+v (error: %v), want exhausted with 2 uses", twice, err)
 	}
 
 	if k.Uses != 0 || len(k.RecentUses) != 0 || len(once.RecentUses) != 1 {
-		t.Error("a state that went in was changed")
+		t.Error("AdmitJoin modified its input key, want it unchanged")
 	}
 }
 
@@ -129,14 +129,14 @@ func TestAdmitJoinNamesTheRuleThatRefuses(t *testing.T) {
 			after, err := keyring.AdmitJoin(k, facts(tc.join))
 			if tc.wantText == "" {
 				if err != nil || after.Uses != k.Uses+1 {
-					t.Errorf("refused: %v", err)
+					t.Errorf("AdmitJoin: got error %v, want the join admitted and counted as a use", err)
 				}
 				return
 			}
 
 			wantRefusal(t, err, tc.kind, tc.wantText)
 			if diff := cmp.Diff(k, after, cmpopts.EquateComparable(netip.Prefix{})); diff != "" {
-				t.Errorf("a refusal changed the key: %s", diff)
+				t.Errorf("a refused join changed the key (-before +after):\n%s", diff)
 			}
 		})
 	}
@@ -179,7 +179,8 @@ func TestAnUnlimitedKeyRemembersItsLastUses(t *testing.T) {
 
 	if k.Uses != 100 || len(k.RecentUses) != keyring.MaxRecentUses || k.RecentUses[63].Node != "n-99" ||
 		k.RecentUses[0].Node != "n-36" {
-		t.Errorf("%d uses, remembers %d", k.Uses, len(k.RecentUses))
+		t.Errorf("key has %d uses and %d recent uses, want 100, and the last MaxRecentUses from n-36 to n-99",
+			k.Uses, len(k.RecentUses))
 	}
 }
 
@@ -204,14 +205,15 @@ func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
 		k.State = tc.state
 		if got := keyring.ReturnUse(k, "n-1", tc.at); got.State != tc.want || got.Uses != 0 ||
 			len(got.RecentUses) != 0 {
-			t.Errorf("%s: %s with %d uses, %v", name, got.State, got.Uses, got.RecentUses)
+			t.Errorf("%s: after ReturnUse, state = %s, uses = %d, recent uses = %v; want %v and no uses",
+				name, got.State, got.Uses, got.RecentUses, tc.want)
 		}
 	}
 
 	if len(used.RecentUses) != 1 {
-		t.Error("the key that went in was changed")
+		t.Error("ReturnUse modified its input key, want it unchanged")
 	}
 	if none := keyring.ReturnUse(issued(t, nil), "n-1", now); none.Uses != 0 || none.State != keyring.KeyActive {
-		t.Errorf("a use that never was is given back: %d", none.Uses)
+		t.Errorf("uses after ReturnUse on an unused key = %d, want 0 and the key still active", none.Uses)
 	}
 }

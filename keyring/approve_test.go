@@ -30,15 +30,15 @@ func TestAKeyThatAwaitsApprovalAdmitsNobody(t *testing.T) {
 	approved, predecessor, err := keyring.ApproveKey(k,
 		keyring.ApproveRequest{By: "ben", Now: now.Add(time.Hour)})
 	if err != nil || predecessor != nil {
-		t.Fatal(predecessor, err)
+		t.Fatalf("ApproveKey returned the predecessor %v and error %v, want neither", predecessor, err)
 	}
 	want := k
 	want.State, want.ApprovedBy, want.ApprovedAt = keyring.KeyActive, "ben", now.Add(time.Hour)
 	if diff := cmp.Diff(want, approved); diff != "" {
-		t.Error(diff)
+		t.Errorf("approved key (-want +got):\n%s", diff)
 	}
 	if _, err := keyring.AdmitJoin(approved, facts(nil)); err != nil {
-		t.Error(err)
+		t.Errorf("AdmitJoin with the approved key: got error %v, want success", err)
 	}
 }
 
@@ -59,10 +59,10 @@ func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
 			t.Fatal(err)
 		}
 		if diff := cmp.Diff(k, same); diff != "" {
-			t.Errorf("%s: the predecessor changed before the approval: %s", name, diff)
+			t.Errorf("%s: the predecessor changed before the approval (-before +after):\n%s", name, diff)
 		}
 		if !next.AwaitsApproval() || next.Predecessor != k.ID {
-			t.Errorf("%s: successor %+v", name, next)
+			t.Errorf("%s: successor = %+v, want it awaiting approval and linked to its predecessor", name, next)
 		}
 
 		used, err := keyring.AdmitJoin(same, facts(nil)) // the predecessor still admits joins meanwhile
@@ -80,10 +80,11 @@ func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
 		}
 		if approved.State != keyring.KeyActive || old.State != tc.want || old.Successor != next.ID ||
 			old.GraceUntil != later.Add(tc.grace) || old.Uses != 1 {
-			t.Errorf("%s: %+v after %+v", name, approved, old)
+			t.Errorf("%s: approved key = %+v, predecessor = %+v; want the key active, and the predecessor replaced with its grace counted from the approval",
+				name, approved, old)
 		}
 		if used.Successor != "" {
-			t.Errorf("%s: the key that went in was changed", name)
+			t.Errorf("%s: ApproveKey modified its input predecessor, want it unchanged", name)
 		}
 	}
 }
@@ -107,12 +108,14 @@ func TestApprovalDependsOnPredecessorState(t *testing.T) {
 		switch state {
 		case keyring.KeyActive, keyring.KeyExhausted, keyring.KeyExpired:
 			if err != nil || approved.State != keyring.KeyActive || old.State != keyring.KeyRetiring {
-				t.Errorf("%s: %+v, %v", state, old, err)
+				t.Errorf("predecessor in state %s: after ApproveKey it is %+v (error: %v), want it retiring and the successor active",
+					state, old, err)
 			}
 		default:
 			wantRefusal(t, err, fault.Conflict, "is "+string(state)+" now")
 			if approved.State != keyring.KeyPending || old != nil {
-				t.Errorf("%s: refused, but it is %s", state, approved.State)
+				t.Errorf("predecessor in state %s: the successor is %s after the refusal, want pending, and no predecessor returned",
+					state, approved.State)
 			}
 		}
 	}
@@ -121,7 +124,7 @@ func TestApprovalDependsOnPredecessorState(t *testing.T) {
 	for name, p := range map[string]*keyring.Key{"none": nil, "another": &other} {
 		if _, _, err := keyring.ApproveKey(next,
 			keyring.ApproveRequest{Predecessor: p, By: "ben", Now: now}); !fault.Is(err, fault.Internal) {
-			t.Errorf("with %s as the predecessor: %v", name, err)
+			t.Errorf("ApproveKey with %s as the predecessor: got error %v, want Internal", name, err)
 		}
 	}
 
@@ -161,14 +164,15 @@ func TestFindAwaiting(t *testing.T) {
 	} {
 		k, err := s.FindAwaiting(tc.ask)
 		if tc.want == "" && !fault.Is(err, tc.kind) || tc.want != "" && (err != nil || k.ID != tc.want) {
-			t.Errorf("%s: %v, %v", name, k, err)
+			t.Errorf("%s: FindAwaiting = %v, %v; want the key %q or, if that is empty, an error of kind %v",
+				name, k, err, tc.want, tc.kind)
 		}
 	}
 
 	if k := s.SuccessorAwaiting("k1"); k == nil || k.ID != "k2" {
-		t.Errorf("the successor of k1: %v", k)
+		t.Errorf("SuccessorAwaiting(k1) = %v, want k2", k)
 	}
 	if k := s.SuccessorAwaiting(""); k != nil {
-		t.Errorf("the successor of no key: %v", k)
+		t.Errorf("SuccessorAwaiting of an empty ID = %v, want nil", k)
 	}
 }

@@ -104,29 +104,30 @@ func TestAuthorityLifecycle(t *testing.T) {
 
 	next := as.prepare()
 	if got := as.states(); got != "active prepared " {
-		t.Fatal(got)
+		t.Fatalf("authority states after preparing = %q, want active, prepared", got)
 	}
 	if a := as.known[next]; !a.ActiveAt.IsZero() || a.CreatedAt != as.at || len(a.CrossCertificates) != 1 ||
 		len(as.known[first].CrossCertificates) != 1 {
-		t.Errorf("prepared: %+v", a)
+		t.Errorf("prepared authority = %+v, want it created now, not yet active, and cross-signed with the first", a)
 	}
 	wantRefusal(t, keyring.CanPrepare(as.known), fault.Conflict, "was prepared at")
 
 	as.activate(next)
 	if got := as.states(); got != "retired active " || as.known[first].RetiredAt != as.at ||
 		as.known[next].ActiveAt != as.at {
-		t.Fatalf("%s: retired at %v, active at %v", got, as.known[first].RetiredAt, as.known[next].ActiveAt)
+		t.Fatalf("after activation: states = %s, RetiredAt = %v, ActiveAt = %v; want retired, active, and both at the activation time",
+			got, as.known[first].RetiredAt, as.known[next].ActiveAt)
 	}
 	if _, err := keyring.IssueNode(*as.known[first], as.keys[first], parsedCSR(t, "n-1"),
 		keyring.NodeTemplate{TrustDomain: domain, Region: "r", NodeID: "n-1",
 			Now: now}); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a retired authority issues: %v", err)
+		t.Errorf("IssueNode by a retired authority: got error %v, want Invalid", err)
 	}
 
 	as.take(keyring.PruneAuthority(as.known, first))
 	delete(as.known, first)
 	if left := as.known[next].CrossCertificates; len(left) != 0 {
-		t.Errorf("%d cross certificates of an authority that is forgotten", len(left))
+		t.Errorf("cross certificates left after pruning the first authority = %d, want 0", len(left))
 	}
 }
 
@@ -149,7 +150,7 @@ func TestInvalidAuthorityTransitionsAreRefused(t *testing.T) {
 
 	as.activate(second)
 	if _, err := keyring.ActivateAuthority(as.known, first, now); !fault.Is(err, fault.Conflict) {
-		t.Errorf("a retired authority comes back: %v", err)
+		t.Errorf("ActivateAuthority of a retired authority: got error %v, want Conflict", err)
 	}
 
 	for len(as.known) < keyring.MaxAuthorities {
@@ -165,11 +166,11 @@ func TestInvalidAuthorityTransitionsAreRefused(t *testing.T) {
 
 	fresh := newAuthorities(t)
 	if _, err := keyring.PrepareAuthority(fresh.known, fresh.keys, again, now); !fault.Is(err, fault.Invalid) {
-		t.Errorf("without its private key: %v", err)
+		t.Errorf("PrepareAuthority without its private key: got error %v, want Invalid", err)
 	}
 	fresh.known[again.Serial] = &again
 	if _, err := keyring.PrepareAuthority(fresh.known, fresh.keys, again, now); !fault.Is(err, fault.Conflict) {
-		t.Errorf("one that is known: %v", err)
+		t.Errorf("PrepareAuthority of an existing authority: got error %v, want Conflict", err)
 	}
 }
 
@@ -190,7 +191,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 			leaf := as.leaf(issuer)
 			chain := as.chain(leaf)
 			if len(chain) > keyring.MaxChain {
-				t.Errorf("%s: a chain of %d, at most %d", when, len(chain), keyring.MaxChain)
+				t.Errorf("%s: chain length = %d, want at most %d", when, len(chain), keyring.MaxChain)
 			}
 			for j, pinned := range as.order {
 				if as.known[pinned] == nil {
@@ -199,7 +200,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 				what := fmt.Sprintf("%s: leaf of authority %d, pin of %d", when, i, j)
 				pin := keyring.Pin(as.known[pinned].Certificate)
 				if id, err := keyring.VerifyPinned(chain, pin, as.at); err != nil || id.Node != "n-1" {
-					t.Errorf("%s: %v, %v", what, id, err)
+					t.Errorf("%s: VerifyPinned = %v, %v; want node n-1", what, id, err)
 				}
 				// Also verify as a profile does, with a single root in the pool.
 				roots, between := x509.NewCertPool(), x509.NewCertPool()
@@ -209,7 +210,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 				}
 				if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, Intermediates: between,
 					CurrentTime: as.at}); err != nil {
-					t.Errorf("%s, as a profile: %v", what, err)
+					t.Errorf("%s: Verify with a single root: got error %v, want success", what, err)
 				}
 			}
 		}
@@ -230,7 +231,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 	check("the first is forgotten")
 	if _, err := keyring.VerifyPinned(as.chain(as.leaf(as.order[1])), pin, as.at); !fault.Is(err,
 		fault.Unauthenticated) {
-		t.Errorf("the pin of an authority that is forgotten: %v", err)
+		t.Errorf("VerifyPinned with the pin of a pruned authority: got error %v, want Unauthenticated", err)
 	}
 
 	as.rotate()
@@ -246,11 +247,11 @@ func TestCrossCertificateIsNotRootAndCannotSignCAs(t *testing.T) {
 	cross := second.CrossCertificates[0]
 
 	if keyring.IsRoot(cross) || !keyring.IsRoot(second.Certificate) {
-		t.Error("a cross certificate counts as a root, or a root does not")
+		t.Error("IsRoot is wrong: want false for the cross certificate and true for the root")
 	}
 	if _, err := keyring.VerifyPinned([]*x509.Certificate{as.leaf(second.Serial), cross}, keyring.Pin(cross),
 		as.at); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("pinned to a cross certificate: %v", err)
+		t.Errorf("VerifyPinned with the pin of a cross certificate: got error %v, want Unauthenticated", err)
 	}
 
 	// An attacker who holds only the second authority's key creates and cross-signs a new authority. The first
@@ -268,7 +269,7 @@ func TestCrossCertificateIsNotRootAndCannotSignCAs(t *testing.T) {
 	chain := []*x509.Certificate{leaf, forged, cross, as.known[as.order[0]].Certificate}
 	if _, err := keyring.VerifyPinned(chain, keyring.Pin(as.known[as.order[0]].Certificate),
 		as.at); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("two cross certificates in a row: %v", err)
+		t.Errorf("VerifyPinned through two cross certificates in a row: got error %v, want Unauthenticated", err)
 	}
 }
 
@@ -307,7 +308,8 @@ func TestReadyToActivate(t *testing.T) {
 			got := keyring.ReadyToActivate(a, keyring.PromoteFacts{Now: now, ListeningSince: long, Acks: tc.acks})
 			if got.Ready != tc.ready || !slices.Equal(got.Waiting, tc.waiting) ||
 				!slices.Equal(got.Behind, tc.behind) {
-				t.Errorf("%+v", got)
+				t.Errorf("ReadyToActivate = %+v, want ready = %v, waiting = %v, behind = %v",
+					got, tc.ready, tc.waiting, tc.behind)
 			}
 		})
 	}
@@ -389,7 +391,7 @@ func TestHoldsOnRetiredAuthority(t *testing.T) {
 				got += h.Kind + " " + h.Name
 			}
 			if got != tc.want {
-				t.Errorf("kept by %q, want %q", got, tc.want)
+				t.Errorf("Holds = %q, want %q", got, tc.want)
 			}
 		})
 	}
@@ -399,7 +401,7 @@ func TestHoldsOnRetiredAuthority(t *testing.T) {
 		a.State = state
 		if holds := keyring.Holds(a, keyring.Contents{Nodes: node(retired.Add(-time.Hour), keyring.NodeActive)},
 			retired); holds != nil {
-			t.Errorf("%s: %v: nothing hangs on what is not retired", state, holds)
+			t.Errorf("Holds of an authority in state %s = %v, want none unless it is retired", state, holds)
 		}
 	}
 }
@@ -417,7 +419,7 @@ func TestAuthoritiesArePrunedIndependently(t *testing.T) {
 
 	for i, want := range []int{0, 1, 0} {
 		if holds := keyring.Holds(*as.known[as.order[i]], c, as.at); len(holds) != want {
-			t.Errorf("authority %d is kept by %v", i, holds)
+			t.Errorf("holds on authority %d = %v, want %v", i, holds, want)
 		}
 	}
 }

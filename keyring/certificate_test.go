@@ -83,22 +83,23 @@ func TestAnAuthorityIsASelfSignedRootForTenYears(t *testing.T) {
 	c := newCA(t)
 	cert := c.Certificate
 	if err := cert.CheckSignatureFrom(cert); err != nil {
-		t.Error(err)
+		t.Errorf("the root is not self-signed: %v", err)
 	}
 
 	if !cert.IsCA || cert.NotBefore != now.Add(-5*time.Minute) ||
 		cert.NotAfter != now.Add(keyring.AuthorityLife) || cert.PublicKeyAlgorithm != x509.Ed25519 {
-		t.Errorf("root: CA %v, %v to %v, %v", cert.IsCA, cert.NotBefore, cert.NotAfter, cert.PublicKeyAlgorithm)
+		t.Errorf("root: IsCA = %v, valid from %v to %v, algorithm %v; want an Ed25519 CA, valid from 5 minutes ago for AuthorityLife",
+			cert.IsCA, cert.NotBefore, cert.NotAfter, cert.PublicKeyAlgorithm)
 	}
 	if c.State != keyring.AuthorityActive || len(c.Serial) != 32 || c.Serial == newCA(t).Serial {
-		t.Errorf("%s with serial %s", c.State, c.Serial)
+		t.Errorf("authority state = %s, serial = %s; want active, with a unique serial of 32 characters", c.State, c.Serial)
 	}
 
 	if _, _, err := keyring.NewAuthority(nil, now, "Not A Domain"); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a bad trust domain: %v", err)
+		t.Errorf("NewAuthority with an invalid trust domain: got error %v, want Invalid", err)
 	}
 	if _, _, err := keyring.NewAuthority(bytes.NewReader(nil), now, domain); err == nil {
-		t.Error("a root without randomness")
+		t.Error("NewAuthority with an empty random source succeeded, want an error")
 	}
 }
 
@@ -110,13 +111,15 @@ func TestNodeCertificate(t *testing.T) {
 	} {
 		cert := c.node(t, "n-1", control)
 		if cert.URIs[0].String() != uri || len(cert.URIs) != 1 || cert.IsCA || cert.Subject.CommonName != "n-1" {
-			t.Errorf("%v of %s, CA %v", cert.URIs, cert.Subject, cert.IsCA)
+			t.Errorf("URIs = %v, subject = %s, IsCA = %v; want only the URI %v, the name n-1, and no CA",
+				cert.URIs, cert.Subject, cert.IsCA, uri)
 		}
 		if cert.NotBefore != now.Add(-5*time.Minute) || cert.NotAfter != now.Add(24*time.Hour) {
-			t.Errorf("%v to %v", cert.NotBefore, cert.NotAfter)
+			t.Errorf("certificate is valid from %v to %v, want from 5 minutes ago until 24 hours from now",
+				cert.NotBefore, cert.NotAfter)
 		}
 		if err := cert.VerifyHostname("n-1"); err != nil {
-			t.Error(err)
+			t.Errorf("VerifyHostname(n-1): %v", err)
 		}
 
 		roots := x509.NewCertPool()
@@ -124,7 +127,7 @@ func TestNodeCertificate(t *testing.T) {
 		for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
 			if _, err := cert.Verify(x509.VerifyOptions{Roots: roots, CurrentTime: now,
 				KeyUsages: []x509.ExtKeyUsage{usage}}); err != nil {
-				t.Errorf("usage %v: %v", usage, err)
+				t.Errorf("Verify for key usage %v: got error %v, want success", usage, err)
 			}
 		}
 	}
@@ -135,10 +138,11 @@ func TestAdminCertificateIsClientOnly(t *testing.T) {
 	cert := newCA(t).admin(t, "ana")
 	if cert.URIs[0].String() != "spiffe://mesh.example/admin/ana" || cert.NotAfter != now.Add(90*24*time.Hour) ||
 		len(cert.DNSNames) != 0 {
-		t.Errorf("%v until %v, names %v", cert.URIs, cert.NotAfter, cert.DNSNames)
+		t.Errorf("URIs = %v, NotAfter = %v, DNS names = %v; want ana's SPIFFE ID, 90 days, and no DNS names",
+			cert.URIs, cert.NotAfter, cert.DNSNames)
 	}
 	if diff := cmp.Diff([]x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}, cert.ExtKeyUsage); diff != "" {
-		t.Error(diff)
+		t.Errorf("extended key usage (-want +got):\n%s", diff)
 	}
 }
 
@@ -163,7 +167,7 @@ func TestFieldsRequestedInCSRAreIgnored(t *testing.T) {
 
 	id, err := keyring.ParseID(cert)
 	if err != nil || id.Kind != keyring.KindNode || id.Node != "n-1" || cert.VerifyHostname("n-0") == nil {
-		t.Errorf("%v, %v", id, err)
+		t.Errorf("ParseID = %v, %v; want the ordinary node n-1, without the names that the CSR requested", id, err)
 	}
 }
 
@@ -172,7 +176,7 @@ func TestOnlyControlNodesGetTheSharedName(t *testing.T) {
 	const shared = "control.iapmesh.internal"
 	c := newCA(t)
 	if diff := cmp.Diff([]string{"n-1", shared}, c.node(t, "n-1", true).DNSNames); diff != "" {
-		t.Error(diff)
+		t.Errorf("DNS names of a control node (-want +got):\n%s", diff)
 	}
 
 	request, err := keyring.ParseCSR(csr(t, private("n-1"), x509.CertificateRequest{DNSNames: []string{shared}}))
@@ -186,13 +190,13 @@ func TestOnlyControlNodesGetTheSharedName(t *testing.T) {
 	}
 	for _, cert := range []*x509.Certificate{proxy, c.admin(t, shared)} {
 		if cert.VerifyHostname(shared) == nil || cert.Subject.CommonName == shared {
-			t.Errorf("%v has the shared name", cert.URIs)
+			t.Errorf("certificate of %v has the shared name, want it only for control nodes", cert.URIs)
 		}
 	}
 
 	template.NodeID = shared
 	if _, err := keyring.IssueNode(c.Authority, c.key, request, template); !fault.Is(err, fault.Invalid) {
-		t.Errorf("the shared name as a node ID: %v", err)
+		t.Errorf("IssueNode with the shared name as node ID: got error %v, want Invalid", err)
 	}
 }
 
@@ -203,7 +207,7 @@ func TestNoCertificateOutlivesItsRoot(t *testing.T) {
 	cert, err := keyring.IssueNode(c.Authority, c.key, parsedCSR(t, "n-1"),
 		keyring.NodeTemplate{TrustDomain: domain, Region: "eu-west", NodeID: "n-1", Now: late})
 	if err != nil || cert.NotAfter != c.Certificate.NotAfter {
-		t.Errorf("until %v, %v", cert.NotAfter, err)
+		t.Errorf("NotAfter = %v (error: %v), want it capped at the root's expiry", cert.NotAfter, err)
 	}
 }
 
@@ -243,7 +247,7 @@ func TestIssueRefuses(t *testing.T) {
 			with(func(x *keyring.NodeTemplate) { x.TrustDomain = "" })},
 	} {
 		if _, err := keyring.IssueNode(tc.authority, tc.key, tc.csr, tc.template); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: IssueNode: got error %v, want Invalid", name, err)
 		}
 	}
 }
@@ -267,12 +271,12 @@ func TestParseCSRRefuses(t *testing.T) {
 		"a wrong signature": forged,
 	} {
 		if _, err := keyring.ParseCSR(der); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: ParseCSR: got error %v, want Invalid", name, err)
 		}
 	}
 
 	if _, err := keyring.NewCSR(nil); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a request of no key: %v", err)
+		t.Errorf("NewCSR without a key: got error %v, want Invalid", err)
 	}
 }
 
@@ -284,13 +288,13 @@ func FuzzParseCSR(f *testing.F) {
 		r, err := keyring.ParseCSR(der)
 		if err != nil {
 			if !fault.Is(err, fault.Invalid) {
-				t.Fatalf("of kind %v: %v", fault.KindOf(err), err)
+				t.Fatalf("ParseCSR error has kind %v, want Invalid: %v", fault.KindOf(err), err)
 			}
 			return
 		}
 		if pub, ok := r.PublicKey.(ed25519.PublicKey); !ok ||
 			!ed25519.Verify(pub, r.RawTBSCertificateRequest, r.Signature) {
-			t.Fatal("accepted without a valid Ed25519 signature")
+			t.Fatal("ParseCSR accepted a request without a valid Ed25519 signature, want an error")
 		}
 	})
 }

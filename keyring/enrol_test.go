@@ -16,15 +16,16 @@ func TestANodeIsEnrolledUnderItsKey(t *testing.T) {
 	n := enrolled(t, k, "edge-1")
 	if n.State != keyring.NodeEnrolled || n.ProvisioningKey != k.ID || n.BoundKey != k.ID ||
 		n.RouteSelector != "team=billing" {
-		t.Errorf("%+v", n)
+		t.Errorf("node = %+v, want it enrolled, bound to the key, and with the key's route selector", n)
 	}
 
 	if !regexp.MustCompile(`^n-[a-z2-7]{16}$`).MatchString(n.ID) || n.ID != keyring.NodeID(n.PublicKey) ||
 		n.ID == "n-"+keyring.KeyID(n.PublicKey) {
-		t.Errorf("id %s", n.ID)
+		t.Errorf("node ID = %s, want \"n-\" and 16 base32 characters, equal to NodeID of its key and distinct from KeyID",
+			n.ID)
 	}
 	if err := names.Valid("node id", n.ID); err != nil {
-		t.Error(err)
+		t.Errorf("the node ID is not a valid name: %v", err)
 	}
 }
 
@@ -115,7 +116,7 @@ func TestRepeatedJoinIsIdempotent(t *testing.T) {
 		err := keyring.ResumeJoin(k, n, id)
 		if tc.kind == fault.Internal {
 			if err != nil {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("%s: ResumeJoin: got error %v, want success", name, err)
 			}
 			continue
 		}

@@ -18,14 +18,14 @@ func TestRevisionShowsWhichCAsANodeKnew(t *testing.T) {
 	for index, want := range map[uint64]bool{9: true, 11: false} {
 		created, dated := revision.Revision{Epoch: 1, Index: index}, quarantined.Add(time.Hour)
 		if got := n.KnowsSSHCA(&SigningKey{Kind: SigningSSH, AnnouncedAt: dated, CreatedRevision: created}); got != want {
-			t.Errorf("SSH CA of revision %v: known is %t", created, got)
+			t.Errorf("KnowsSSHCA for a CA created at revision %v = %t, want %v", created, got, want)
 		}
 
 		ca := &Authority{State: AuthorityActive, CreatedAt: dated, CreatedRevision: created,
 			Certificate: &x509.Certificate{PublicKey: ed25519.PublicKey{1}}}
 		s := &Snapshot{Contents: Contents{Nodes: map[string]*Node{n.ID: n}, Authorities: map[string]*Authority{"1": ca}}}
 		if got := len(s.unexposedKeys()) == 0; got != want {
-			t.Errorf("CA of revision %v: exposed is %t", created, got)
+			t.Errorf("CA created at revision %v: exposed = %t, want %v", created, got, want)
 		}
 	}
 }

@@ -58,7 +58,7 @@ func TestNodesDueToMoveToFormer(t *testing.T) {
 		}
 
 		if !slices.Equal(got, c.want) {
-			t.Errorf("%s: %q move, want %q", name, got, c.want)
+			t.Errorf("%s: DueToMove = %q, want %q", name, got, c.want)
 		}
 	}
 }
@@ -74,7 +74,7 @@ func TestOnlyRevocationStillAppliesToDepartedNode(t *testing.T) {
 			"": false, keyring.NodeRevoked: false, keyring.NodeQuarantined: true, keyring.NodeLeft: true,
 		} {
 			if got := s.Refuses(&keyring.Denial{Kind: keyring.DenyNode, Value: "n", State: string(state)}); got != settled {
-				t.Errorf("%s, %q: settled is %t", where, state, got)
+				t.Errorf("departed node listed in %s, denial with state %q: Refuses = %t, want %t", where, state, got, settled)
 			}
 		}
 	}

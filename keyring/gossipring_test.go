@@ -64,10 +64,11 @@ func TestGossipRingRotationSteps(t *testing.T) {
 			t.Parallel()
 			r, keys, err := tc.step(keyring.GossipRing{Phase: tc.phase}, ringOf(tc.keys))
 			if err != nil || r.Phase != tc.want || lettersOf(keys) != tc.ring || r.Since != now {
-				t.Errorf("%+v with %q: %v", r, lettersOf(keys), err)
+				t.Errorf("ring = %+v with keys %q, error %v; want phase %v with keys %q, starting now",
+					r, lettersOf(keys), err, tc.want, tc.ring)
 			}
 			if again, err := keyring.ParseRing(slices.Concat(keys...)); err != nil || lettersOf(again) != tc.ring {
-				t.Errorf("read back: %q, %v", lettersOf(again), err)
+				t.Errorf("ParseRing of the serialized ring = %q, %v; want %q", lettersOf(again), err, tc.ring)
 			}
 		})
 	}
@@ -81,13 +82,13 @@ func TestGossipRingRotationSteps(t *testing.T) {
 		"a short key":           third(keyring.BeginRing(keyring.GossipRing{}, ringOf("a"), []byte("short"), now)),
 	} {
 		if err == nil {
-			t.Errorf("%s: not refused", name)
+			t.Errorf("%s: the rotation step succeeded, want an error", name)
 		}
 	}
 
 	for _, n := range []int{0, 1, 31, 33, 4 * 32} {
 		if _, err := keyring.ParseRing(make([]byte, n)); !fault.Is(err, fault.Internal) {
-			t.Errorf("a ring of %d bytes: %v", n, err)
+			t.Errorf("ParseRing of %d bytes: got error %v, want Internal", n, err)
 		}
 	}
 }
@@ -141,14 +142,14 @@ func TestNodesCanGossipThroughoutRingRotation(t *testing.T) {
 			for i := range held {
 				for j := range held {
 					if !slices.ContainsFunc(held[j], func(k []byte) bool { return bytes.Equal(k, held[i][0]) }) {
-						t.Fatalf("in %s node %d encrypts by %q, which node %d with %q does not know", ring.Phase,
-							i, lettersOf(held[i][:1]), j, lettersOf(held[j]))
+						t.Fatalf("in phase %s, node %d encrypts with key %q, which is missing from the ring of node %d (%q)",
+							ring.Phase, i, lettersOf(held[i][:1]), j, lettersOf(held[j]))
 					}
 				}
 			}
 
 			if ring.Phase == keyring.RingStable && len(keys) == 1 && known[lettersOf(keys)] {
-				t.Fatalf("steady by %q, which was known before", lettersOf(keys))
+				t.Fatalf("the ring is stable with key %q, which was known before the rotation; want a new key", lettersOf(keys))
 			}
 		}
 	})
@@ -165,7 +166,7 @@ func TestReadyToAdvance(t *testing.T) {
 		got := keyring.ReadyToAdvance(keyring.GossipRing{Phase: phase, Revision: at},
 			keyring.PromoteFacts{Now: now, ListeningSince: now.Add(-time.Hour), Acks: acks})
 		if got.Ready != ready || !slices.Equal(got.Behind, []string{"b"}) {
-			t.Errorf("%s: %+v", phase, got)
+			t.Errorf("phase %q: ReadyToAdvance = %+v, want Ready = %v and node b behind", phase, got, ready)
 		}
 	}
 
@@ -173,7 +174,7 @@ func TestReadyToAdvance(t *testing.T) {
 	if got := keyring.ReadyToAdvance(keyring.GossipRing{Phase: keyring.RingUse, Revision: at},
 		keyring.PromoteFacts{Now: now, ListeningSince: now.Add(-time.Hour), Acks: acks}); got.Ready ||
 		!slices.Equal(got.Waiting, []string{"b"}) {
-		t.Errorf("a live node behind: %+v", got)
+		t.Errorf("ReadyToAdvance while a live node is behind = %+v, want not ready and waiting for node b", got)
 	}
 }
 
@@ -189,7 +190,8 @@ func FuzzParseRing(f *testing.F) {
 			return
 		}
 		if len(keys) == 0 || len(keys) > 3 || !bytes.Equal(slices.Concat(keys...), secret) {
-			t.Errorf("%d keys of %d bytes", len(keys), len(secret))
+			t.Errorf("ParseRing returned %d keys from %d bytes, want 1 to 3 keys that concatenate to the input",
+				len(keys), len(secret))
 		}
 	})
 }

@@ -23,7 +23,7 @@ func TestANodeBelongsToTheGroupsThatItUses(t *testing.T) {
 		for _, group := range groups {
 			want := n.HasRole(keyring.RoleControl) || slices.Contains(n.RecipientGroups(), group)
 			if n.BelongsTo(group) != want {
-				t.Errorf("%+v belongs to %s: %t", n, group, !want)
+				t.Errorf("node %+v: BelongsTo(%s) = %t, want %t", n, group, !want, want)
 			}
 		}
 	}

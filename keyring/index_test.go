@@ -72,7 +72,7 @@ func scan[R any](m map[string]*R, keep func(*R) bool) (out []*R) {
 func equalsScan[T comparable](t *testing.T, name string, got, want []T) {
 	t.Helper()
 	if !slices.Equal(got, want) {
-		t.Fatalf("%s: %v, but a scan finds %v", name, got, want)
+		t.Fatalf("%s = %v, want %v as found by a full scan", name, got, want)
 	}
 	clear(got) // Clearing the result checks that it shares no memory with the index.
 }
@@ -142,7 +142,7 @@ func TestIndexesEqualAScan(t *testing.T) {
 		if s.SameNodes(before) && !maps.Equal(s.Nodes, before.Nodes) ||
 			s.SameGroups(before) && !maps.Equal(s.Groups, before.Groups) ||
 			s.SameSigningKeys(before) && !maps.Equal(s.SigningKeys, before.SigningKeys) {
-			t.Fatal("changed records count as the same")
+			t.Fatal("SameNodes, SameGroups or SameSigningKeys = true although the records changed, want false")
 		}
 	}
 }
@@ -162,7 +162,7 @@ func TestUnchangedRecordsAreNotIndexedAgain(t *testing.T) { //nolint:paralleltes
 		next.ActiveSessionKey("1")
 	})
 	if allocations > 10 {
-		t.Errorf("the next snapshot of the same 1,000 nodes makes %v allocations", allocations)
+		t.Errorf("the next snapshot of the same 1,000 nodes makes %v allocations, want at most 10", allocations)
 	}
 }
 
@@ -182,12 +182,13 @@ func TestDeduplicatedFactsGiveSameReadiness(t *testing.T) {
 
 		distinct, change := f.Distinct(), at()
 		if keyring.InForce(change, f).Ready != keyring.InForce(change, distinct).Ready {
-			t.Fatalf("%v: %+v", change, f)
+			t.Fatalf("InForce(%v).Ready differs between the original and the deduplicated facts, want the same; facts: %+v",
+				change, f)
 		}
 
 		f.Acks = slices.Repeat(f.Acks, 3)
 		if len(f.Distinct().Acks) != len(distinct.Acks) {
-			t.Fatalf("equal acknowledgements are kept: %+v", f)
+			t.Fatalf("Distinct keeps duplicate acknowledgements, want them removed; facts: %+v", f)
 		}
 	}
 }

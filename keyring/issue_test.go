@@ -46,7 +46,7 @@ func TestServiceKeyRequiresOnlyServiceName(t *testing.T) {
 	_, successor, err := keyring.RotateKey(got,
 		keyring.RotateRequest{SuccessorPublicKey: public("next"), Grace: time.Hour, Now: now})
 	if err != nil || successor.Service != "ci-shop" || successor.CheckService(now) != nil {
-		t.Errorf("successor %+v: %v", successor, err)
+		t.Errorf("RotateKey: successor = %+v, error %v; want a valid key for service ci-shop", successor, err)
 	}
 }
 
@@ -58,7 +58,7 @@ func TestBootstrapKeyDefaults(t *testing.T) {
 	}
 	if diff := cmp.Diff([]keyring.Role{keyring.RoleControl, keyring.RoleProxy}, k.Grants); diff != "" ||
 		k.MaxUses != 16 || k.ExpiresAt != now.Add(24*time.Hour) {
-		t.Errorf("%+v", k)
+		t.Errorf("bootstrap key = %+v, want the control and proxy grants, 16 uses and expiry after 24 hours", k)
 	}
 }
 
@@ -76,13 +76,13 @@ func TestAKeyKeepsItsScope(t *testing.T) {
 		t.Error(diff)
 	}
 	if k.SourceCIDRs[0].String() != "10.0.0.0/8" || k.SourceCIDRs[1].String() != "192.0.2.0/24" {
-		t.Errorf("source CIDRs %v", k.SourceCIDRs)
+		t.Errorf("source CIDRs = %v, want [10.0.0.0/8 192.0.2.0/24]", k.SourceCIDRs)
 	}
 	if k.MaxUses != 0 || k.MaxActive != 3 || k.State != keyring.KeyPending || k.RouteSelector != "team=billing" {
-		t.Errorf("%+v", k)
+		t.Errorf("key = %+v, want it pending, with MaxUses 0, MaxActive 3 and route selector team=billing", k)
 	}
 	if k.NotBefore != now.Add(time.Hour) || k.ExpiresAt != now.Add(3*time.Hour) {
-		t.Errorf("valid from %v to %v", k.NotBefore, k.ExpiresAt)
+		t.Errorf("key is valid from %v to %v, want from 1 hour to 3 hours after issuance", k.NotBefore, k.ExpiresAt)
 	}
 }
 

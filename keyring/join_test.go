@@ -28,7 +28,7 @@ func TestJoinSignaturesFollowTheProtocol(t *testing.T) {
 	body := []byte("request")
 	digest := sha256.Sum256(append(append(ekm[:len(ekm):len(ekm)], 0, 0, 0, 7), "request"...))
 	if got := keyring.JoinDigest(ekm, body); got != digest {
-		t.Errorf("digest %x, want %x", got, digest)
+		t.Errorf("JoinDigest = %x, want %x", got, digest)
 	}
 
 	for _, signer := range []keyring.JoinSigner{keyring.SignerProvisioning, keyring.SignerNode,
@@ -36,10 +36,10 @@ func TestJoinSignaturesFollowTheProtocol(t *testing.T) {
 		message := append([]byte("iapmesh/join/v1/"+string(signer)), digest[:]...)
 		sig := signedJoin(t, signer, body)
 		if !ed25519.Verify(public("key"), message, sig) {
-			t.Errorf("%s: not the protocol's message", signer)
+			t.Errorf("signer %s: the signature does not verify against the message that the protocol specifies", signer)
 		}
 		if err := keyring.VerifyJoin(signer, public("key"), ekm, body, sig); err != nil {
-			t.Errorf("%s: %v", signer, err)
+			t.Errorf("VerifyJoin for signer %s: %v", signer, err)
 		}
 	}
 }
@@ -74,14 +74,14 @@ func TestVerifyJoinRefuses(t *testing.T) {
 		"an unknown signer": {"admin", public("key"), ekm, body, sig, fault.Invalid},
 	} {
 		if err := keyring.VerifyJoin(tc.signer, tc.pub, tc.ekm, tc.body, tc.sig); !fault.Is(err, tc.kind) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: VerifyJoin returned error %v, want kind %v", name, err, tc.kind)
 		}
 	}
 
 	if _, err := keyring.SignJoin(keyring.SignerNode, nil, ekm, body); !fault.Is(err, fault.Invalid) {
-		t.Errorf("signed with no key: %v", err)
+		t.Errorf("SignJoin without a key: got error %v, want Invalid", err)
 	}
 	if !bytes.Equal(sig, signedJoin(t, keyring.SignerNode, body)) {
-		t.Error("a repeated join signs differently")
+		t.Error("signing the same join twice gave different signatures, want identical ones")
 	}
 }

@@ -74,6 +74,6 @@ func in(n keyring.Node, s keyring.NodeState) keyring.Node {
 func wantRefusal(t *testing.T, err error, kind fault.Kind, wantText string) {
 	t.Helper()
 	if !fault.Is(err, kind) || !strings.Contains(err.Error(), wantText) {
-		t.Errorf("got %v %v, want %v with %q", fault.KindOf(err), err, kind, wantText)
+		t.Errorf("got %v error %v, want a %v error containing %q", fault.KindOf(err), err, kind, wantText)
 	}
 }

@@ -65,7 +65,7 @@ func TestKeyTransitions(t *testing.T) {
 					t.Error(err)
 				}
 				if after.State != want {
-					t.Errorf("it is %s, want %s", after.State, want)
+					t.Errorf("key state = %s, want %s", after.State, want)
 				}
 			})
 		}
@@ -97,7 +97,8 @@ func TestKeyStateChangesOverTime(t *testing.T) {
 		k.State, k.Uses, k.GraceUntil = tc.state, tc.uses, now.Add(time.Hour)
 		after, changed := keyring.SweepKey(k, tc.at)
 		if after.State != tc.want || changed != (tc.want != tc.state) {
-			t.Errorf("%s: %s, changed %v", name, after.State, changed)
+			t.Errorf("%s: SweepKey gave state %s, changed = %v; want state %v, and changed only if the state differs",
+				name, after.State, changed, tc.want)
 		}
 	}
 }
@@ -119,7 +120,7 @@ func TestASuccessorHasTheSameScopeAndAllItsUses(t *testing.T) {
 	}
 
 	if old.State != keyring.KeyRetiring || old.Successor != next.ID || old.GraceUntil != later.Add(time.Hour) {
-		t.Errorf("predecessor %+v", old)
+		t.Errorf("rotated key = %+v, want it retiring, linked to its successor, with one hour of grace", old)
 	}
 
 	want := k
@@ -130,7 +131,7 @@ func TestASuccessorHasTheSameScopeAndAllItsUses(t *testing.T) {
 		b interface{ String() string }) bool {
 		return a.String() == b.String()
 	})); diff != "" {
-		t.Errorf("successor: %s", diff)
+		t.Errorf("successor key mismatch (-want +got):\n%s", diff)
 	}
 }
 
@@ -146,7 +147,8 @@ func TestRotateRefuses(t *testing.T) {
 		k := issued(t, nil)
 		after, _, err := keyring.RotateKey(k, r)
 		if !fault.Is(err, fault.Invalid) || after.State != keyring.KeyActive || after.Successor != "" {
-			t.Errorf("%s: %v, %s", name, err, after.State)
+			t.Errorf("%s: RotateKey gave error %v and state %s, want Invalid and an active key without a successor",
+				name, err, after.State)
 		}
 	}
 }
@@ -156,7 +158,7 @@ func TestWithoutGraceARotatedKeyAdmitsNobody(t *testing.T) {
 	old, _, err := keyring.RotateKey(issued(t, nil),
 		keyring.RotateRequest{SuccessorPublicKey: public("next"), Now: now})
 	if err != nil || old.State != keyring.KeyRetired {
-		t.Fatalf("%s, %v", old.State, err)
+		t.Fatalf("RotateKey without a grace period: state %s, error %v; want retired", old.State, err)
 	}
 	_, err = keyring.AdmitJoin(old, facts(nil))
 	wantRefusal(t, err, fault.Denied, "retired")
@@ -194,14 +196,15 @@ func TestARevocationCascades(t *testing.T) {
 
 			if after.State != keyring.KeyRevoked || after.Cascade != cascade || after.RevokedAt != now ||
 				after.Reason != "leaked" {
-				t.Errorf("key %+v", after)
+				t.Errorf("key = %+v, want it revoked now with cascade %v and reason \"leaked\"", after, cascade)
 			}
 
 			got := map[string]keyring.NodeState{}
 			for _, n := range changed {
 				got[n.Name] = n.State
 				if n.StateSince != now || n.Reason == "" {
-					t.Errorf("%s: since %v, because %q", n.Name, n.StateSince, n.Reason)
+					t.Errorf("node %s: StateSince = %v, Reason = %q; want the time of the revocation and a reason",
+						n.Name, n.StateSince, n.Reason)
 				}
 			}
 			if diff := cmp.Diff(want, got); diff != "" {
@@ -210,7 +213,7 @@ func TestARevocationCascades(t *testing.T) {
 
 			for i, n := range under {
 				if n.State != states[i] {
-					t.Errorf("%s: the node that went in was changed", n.Name)
+					t.Errorf("RevokeKey modified its input node %s, want it unchanged", n.Name)
 				}
 			}
 		})
@@ -225,7 +228,7 @@ func TestRevokeKeyFromAnyStateAndRepeatedly(t *testing.T) {
 		k.State = from
 		if after, _, err := keyring.RevokeKey(k, nil, keyring.RevokeRequest{Cascade: keyring.CascadeKeep,
 			Now: now}); err != nil || after.State != keyring.KeyRevoked {
-			t.Errorf("from %s: %s, %v", from, after.State, err)
+			t.Errorf("RevokeKey from state %s: got state %s, error %v; want revoked", from, after.State, err)
 		}
 	}
 
@@ -239,7 +242,8 @@ func TestRevokeKeyFromAnyStateAndRepeatedly(t *testing.T) {
 		keyring.RevokeRequest{Cascade: keyring.CascadeKill, Reason: "misused", Now: now.Add(time.Hour)})
 	if err != nil || len(changed) != 1 || killed.Cascade != keyring.CascadeKill || killed.RevokedAt != now ||
 		killed.Reason != "leaked" {
-		t.Errorf("stronger: %+v, %d nodes, %v", killed, len(changed), err)
+		t.Errorf("second revocation with cascade kill: key %+v, %d changed nodes, error %v; want cascade kill, 1 changed node, and the original time and reason",
+			killed, len(changed), err)
 	}
 
 	_, _, err = keyring.RevokeKey(killed, node, keyring.RevokeRequest{Cascade: keyring.CascadeKeep, Now: now})
@@ -277,7 +281,7 @@ func TestSigningKeysLeftBehindByQuarantine(t *testing.T) {
 			got = append(got, k.KID)
 		}
 		if diff := cmp.Diff(want, got); diff != "" {
-			t.Errorf("%s: %s", cascade, diff)
+			t.Errorf("cascade %s: LeftBehind mismatch (-want +got):\n%s", cascade, diff)
 		}
 	}
 }

@@ -55,7 +55,7 @@ func TestDueToLeave(t *testing.T) {
 			steady(3, "a")}, 1},
 	} {
 		if got := s.DueToLeave(slices.Concat(tc.mesh...)); len(got) != tc.want {
-			t.Errorf("%s: %d nodes leave, want %d", name, len(got), tc.want)
+			t.Errorf("%s: DueToLeave returned %d nodes, want %d", name, len(got), tc.want)
 		}
 	}
 }
@@ -77,7 +77,7 @@ func TestLeaveAfterHasBoundsAndNeedsProxies(t *testing.T) {
 	} {
 		r.PublicKey, r.Name, r.Now = public, "key-"+strconv.Itoa(i), time.Now()
 		if _, err := keyring.IssueKey(r); err == nil || !strings.Contains(err.Error(), "leave_after") {
-			t.Errorf("%s: %v", r.Name, err)
+			t.Errorf("IssueKey(%s): got error %v, want one that names leave_after", r.Name, err)
 		}
 	}
 }

@@ -40,7 +40,7 @@ func TestKeyGrantsAccess(t *testing.T) {
 			NeedsApproval: true, ApprovedAt: now}, false},
 	} {
 		if got := keyring.KeyGrantsAccess(tc.before, tc.after); got != tc.want {
-			t.Errorf("%s: %t", name, got)
+			t.Errorf("%s: KeyGrantsAccess = %t, want %t", name, got, tc.want)
 		}
 	}
 }
@@ -64,7 +64,7 @@ func TestNodeGrantsAccess(t *testing.T) {
 			true},
 	} {
 		if got := keyring.NodeGrantsAccess(tc.before, tc.after); got != tc.want {
-			t.Errorf("%s: %t", name, got)
+			t.Errorf("%s: NodeGrantsAccess = %t, want %t", name, got, tc.want)
 		}
 	}
 }
@@ -89,7 +89,7 @@ func TestRotationOverdue(t *testing.T) {
 		"without a schedule":   {unscheduled, due.Add(time.Hour), false},
 	} {
 		if got := keyring.RotationOverdue(tc.key, tc.at); got != tc.want {
-			t.Errorf("%s: %t", name, got)
+			t.Errorf("%s: RotationOverdue = %t, want %t", name, got, tc.want)
 		}
 	}
 }

@@ -77,7 +77,7 @@ func TestKeyLineage(t *testing.T) {
 			s := snapshot(c)
 			for of, want := range tc.of {
 				if diff := cmp.Diff(want, drawn(s.Lineage(of))); diff != "" {
-					t.Errorf("lineage of %q: %s", of, diff)
+					t.Errorf("Lineage(%q) mismatch (-want +got):\n%s", of, diff)
 				}
 			}
 		})
@@ -170,36 +170,38 @@ func TestLineageIsAForest(t *testing.T) {
 					members := map[string]bool{}
 					for _, b := range chain {
 						if members[b.Key.ID] {
-							rt.Fatalf("key %s stands twice in the chain of %s: %s", b.Key.ID, id, drawn(chain))
+							rt.Fatalf("key %s appears twice in the chain of %s, want once: %s", b.Key.ID, id, drawn(chain))
 						}
 						members[b.Key.ID] = true
 						for _, n := range b.Nodes {
 							if was, ok := under[n.ID]; (ok && was != b.Key.ID) || n.ProvisioningKey != b.Key.ID {
-								rt.Fatalf("node %s of %s is under %s and %s", n.ID, n.ProvisioningKey, b.Key.ID, was)
+								rt.Fatalf("node %s joined with key %s but is listed under %s (and earlier under %q), want it only under the key it joined with",
+									n.ID, n.ProvisioningKey, b.Key.ID, was)
 							}
 							under[n.ID] = b.Key.ID
 						}
 						if len(b.Rebound) > 0 && !damaged {
-							rt.Fatalf("re-binding left the chain: %s", drawn(chain))
+							rt.Fatalf("a node was rebound to a key outside its own chain: %s", drawn(chain))
 						}
 					}
 
 					if !members[id] || (!damaged && k.Successor != "" && !members[k.Successor]) ||
 						(!damaged && k.Predecessor != "" && !members[k.Predecessor]) {
-						rt.Fatalf("the chain of %s (after %q, before %q) is %s", id, k.Predecessor, k.Successor, drawn(chain))
+						rt.Fatalf("the chain of key %s lacks the key itself, its predecessor %q or its successor %q: %s",
+							id, k.Predecessor, k.Successor, drawn(chain))
 					}
 					for other := range members {
 						again := s.Lineage(other)
 						if len(again) != len(chain) || !slices.ContainsFunc(again,
 							func(b keyring.Branch) bool { return b.Key.ID == id }) {
-							rt.Fatalf("%s is in the chain of %s (%s), which from there is %s", other, id, drawn(chain),
-								drawn(again))
+							rt.Fatalf("key %s is in the chain of %s (%s), but its own chain is %s; want the same chain",
+								other, id, drawn(chain), drawn(again))
 						}
 					}
 				}
 
 				if diff := cmp.Diff(parents, under); diff != "" {
-					rt.Fatalf("whose nodes are whose: %s", diff)
+					rt.Fatalf("parent key of each node mismatch (-want +got):\n%s", diff)
 				}
 			},
 		})

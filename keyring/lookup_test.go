@@ -53,7 +53,7 @@ func TestNodesUnderKey(t *testing.T) {
 		"by a wrong one": {s.NodeByJoinID("x") == nil, true},
 	} {
 		if diff := cmp.Diff(tc.want, tc.got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: mismatch (-want +got):\n%s", name, diff)
 		}
 	}
 }
@@ -81,12 +81,12 @@ func TestSuccessorKeysShareActiveNodeLimit(t *testing.T) {
 
 	for key, want := range map[string]int{"k1": 4, "k2": 3, "k3": 3, "k4": 1, "k9": 0} {
 		if got := s.CountActive(key, ""); got != want {
-			t.Errorf("%s: %d nodes, want %d", key, got, want)
+			t.Errorf("CountActive(%s) = %d, want %d", key, got, want)
 		}
 	}
 
 	if got := s.CountActive("k3", "b"); got != 2 { // node b is moving to k3, so it must not be counted twice
-		t.Errorf("beside one that moves: %d", got)
+		t.Errorf("CountActive(k3) excluding node b = %d, want 2", got)
 	}
 }
 
@@ -122,7 +122,8 @@ func TestFindKey(t *testing.T) {
 	} {
 		k, err := s.FindKey(tc.ask)
 		if tc.want == "" && !fault.Is(err, tc.kind) || tc.want != "" && (err != nil || k.ID != tc.want) {
-			t.Errorf("%s: %v, %v", name, k, err)
+			t.Errorf("%s: FindKey = %v, %v; want key %q or, if that is empty, an error of kind %v",
+				name, k, err, tc.want, tc.kind)
 		}
 	}
 }
@@ -155,10 +156,10 @@ func TestNameTaken(t *testing.T) {
 		tc.key.ID, tc.key.Name = "k1", "fleet"
 		s := snapshot(keyring.Contents{Keys: map[string]*keyring.Key{"k1": &tc.key}})
 		if got := s.NameTaken("fleet", now); (got != nil) != tc.want {
-			t.Errorf("%s: taken: %v", name, got != nil)
+			t.Errorf("%s: name is taken = %v, want %v", name, got != nil, tc.want)
 		}
 		if s.NameTaken("other", now) != nil {
-			t.Errorf("%s: another name is taken", name)
+			t.Errorf("%s: NameTaken reports the unused name \"other\" as taken, want it free", name)
 		}
 	}
 }
@@ -220,7 +221,8 @@ func TestFindNode(t *testing.T) {
 			}
 			if tc.want != "" && (err != nil || n.ID != tc.want) || tc.want == "" &&
 				(!fault.Is(err, kind) || !strings.Contains(err.Error(), tc.wantText)) {
-				t.Fatalf("%s: %v, %v", name, n, err)
+				t.Fatalf("%s: FindNode = %v, %v; want node %q or, if that is empty, an error containing %q",
+					name, n, err, tc.want, tc.wantText)
 			}
 		}
 	}
@@ -262,7 +264,7 @@ func TestSigningKeysOfASnapshot(t *testing.T) {
 		"session keys of a, any state": {kids(s.SigningKeysOf("a")...), []string{"0", "1"}},
 	} {
 		if diff := cmp.Diff(tc.want, tc.got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: key IDs mismatch (-want +got):\n%s", name, diff)
 		}
 	}
 }
@@ -278,16 +280,16 @@ func TestSnapshotIndexesAdminsAndRoots(t *testing.T) {
 	})
 
 	if a := s.AdminByKey(public("u")); a == nil || a.ID != "u" || s.AdminByKey(public("a")) != nil {
-		t.Error("administrator by key")
+		t.Error("AdminByKey gave a wrong result, want administrator u for u's key and nil for an unknown key")
 	}
 	if a := s.ActiveAuthority(); a == nil || a.Serial != c.Serial {
-		t.Error("active authority")
+		t.Errorf("ActiveAuthority = %v, want the active CA rather than the retired one", a)
 	}
 
 	roots := s.Roots()
 	for name, leaf := range map[string]ca{"active": c, "retired": next} {
 		if _, err := leaf.node(t, "n-1", true).Verify(verifyAgainst(roots)); err != nil {
-			t.Errorf("under the %s root: %v", name, err)
+			t.Errorf("verify a node certificate issued by the %s root: %v", name, err)
 		}
 	}
 }
@@ -320,12 +322,12 @@ func TestSnapshotRevocationLookup(t *testing.T) {
 		"of commits that were lost": {"s2", "okta/d", revision.Revision{Epoch: 1, Term: 6, Index: 99}, true},
 	} {
 		if got := s.Revoked(tc.session, tc.subject, tc.minted) != nil; got != tc.refused {
-			t.Errorf("%s: %v", name, got)
+			t.Errorf("%s: session is revoked = %v, want %v", name, got, tc.refused)
 		}
 	}
 
 	if s.Blocked("okta/b") == nil || s.Blocked("okta/a") != nil || s.Blocked("okta/c") != nil {
-		t.Error("who is blocked")
+		t.Error("Blocked gave a wrong result, want okta/b blocked and neither okta/a nor okta/c")
 	}
 }
 
@@ -339,6 +341,6 @@ func TestActiveAuthorityIsChosenByRevision(t *testing.T) {
 	s.Authorities = map[string]*keyring.Authority{"old": authority("old", 5, 30), "new": authority("new", 6, 1)}
 
 	if got := s.ActiveAuthority().Serial; got != "new" {
-		t.Errorf("the active authority is %q", got)
+		t.Errorf("active authority = %q, want \"new\", which has the later revision", got)
 	}
 }

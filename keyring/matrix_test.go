@@ -336,7 +336,7 @@ func (m machine[T]) check(t *testing.T) {
 	lines := strings.Split(strings.TrimSpace(m.matrix), "\n")
 	columns := strings.Fields(lines[0])
 	if declared := declaredStates(t, m.states); !slices.Equal(slices.Sorted(slices.Values(columns)), declared) {
-		t.Fatalf("the matrix has the states %v, the package %v", columns, declared)
+		t.Fatalf("states in the matrix = %v, want the states that the package declares: %v", columns, declared)
 	}
 
 	covered := map[string]bool{}
@@ -349,7 +349,8 @@ func (m machine[T]) check(t *testing.T) {
 
 		do := m.do[name]
 		if do == nil || len(cells) != len(columns) {
-			t.Errorf("%s: %d cells for %d states, and the test does it: %v", name, len(cells), len(columns), do != nil)
+			t.Errorf("row %s has %d cells for %d states, and has a test function = %v; want one cell per state and a function",
+				name, len(cells), len(columns), do != nil)
 			continue
 		}
 
@@ -363,11 +364,11 @@ func (m machine[T]) check(t *testing.T) {
 
 	for name := range m.do {
 		if !rows[name] {
-			t.Errorf("%s has no row", name)
+			t.Errorf("test function %s has no row in the matrix", name)
 		}
 	}
 	if have, want := slices.Sorted(maps.Keys(covered)), transitions(t, m.of); !slices.Equal(have, want) {
-		t.Errorf("the matrix has rows for %v, the package's transitions are %v", have, want)
+		t.Errorf("transitions in the matrix = %v, want the transitions that the package exports: %v", have, want)
 	}
 }
 
@@ -377,22 +378,22 @@ func (m machine[T]) cell(t *testing.T, do func(T) (T, error), from, want string)
 	after, err := do(before)
 	if kind, refused := strings.CutPrefix(want, "!"); refused {
 		if err == nil || fault.KindOf(err).String() != kind {
-			t.Errorf("%v, want a refusal: %s", err, kind)
+			t.Errorf("transition returned error %v, want an error of kind %s", err, kind)
 		}
 		want = from
 	} else if err != nil {
-		t.Errorf("refused: %v", err)
+		t.Errorf("transition returned error %v, want success", err)
 	}
 
 	if want == "-" {
 		want = from
 	}
 	if got := m.state(after); got != want {
-		t.Errorf("it is %s, want %s", got, want)
+		t.Errorf("state after the transition = %s, want %s", got, want)
 	}
 
 	if !reflect.DeepEqual(m.in(from), before) {
-		t.Error("what went in was changed")
+		t.Error("the transition modified its input, want it unchanged")
 	}
 }
 

@@ -74,7 +74,7 @@ func TestNodeTransitions(t *testing.T) {
 					since = now
 				}
 				if after.State != want || after.StateSince != since {
-					t.Errorf("%s since %v, want %s since %v", after.State, after.StateSince, want, since)
+					t.Errorf("node is %s since %v, want %s since %v", after.State, after.StateSince, want, since)
 				}
 			})
 		}
@@ -87,7 +87,7 @@ func TestOverlongReasonIsRejected(t *testing.T) {
 	after, err := keyring.RevokeNode(n, strings.Repeat("x", 513), now)
 	wantRefusal(t, err, fault.Invalid, "reason")
 	if after.State != keyring.NodeActive {
-		t.Errorf("it is %s", after.State)
+		t.Errorf("node state after the rejected revocation = %s, want active", after.State)
 	}
 }
 
@@ -122,13 +122,14 @@ func TestSilenceChangesNodeState(t *testing.T) {
 
 		after, changed, returnUse := keyring.SweepNode(n, silentSince, at)
 		if after.State != tc.want || changed != (tc.want != tc.state) || returnUse != tc.returnsUse {
-			t.Errorf("%s: %s, changed %v, returns use %v", name, after.State, changed, returnUse)
+			t.Errorf("%s: SweepNode gave state %s, changed = %v, returnUse = %v; want state %v, returnUse = %v, and changed only if the state differs",
+				name, after.State, changed, returnUse, tc.want, tc.returnsUse)
 		}
 	}
 
 	young := enrolled(t, issued(t, nil), "a")
 	if _, changed, _ := keyring.SweepNode(young, now, now.Add(9*time.Minute)); changed {
-		t.Error("an enrolled node did not get its ten minutes")
+		t.Error("SweepNode changed an enrolled node after 9 minutes, want it to have 10 minutes to confirm")
 	}
 }
 
@@ -137,7 +138,7 @@ func TestAMeshThatWasOffForAMonthKeepsItsNodes(t *testing.T) {
 	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	leaderBegan := now.Add(30 * 24 * time.Hour)
 	if _, changed, _ := keyring.SweepNode(n, leaderBegan, leaderBegan.Add(time.Minute)); changed {
-		t.Error("the node was dismissed before it could report")
+		t.Error("SweepNode changed the node one minute after the leader started, want it unchanged until it can report")
 	}
 }
 
@@ -148,7 +149,7 @@ func TestTokenValidityByNodeState(t *testing.T) {
 		keyring.NodeQuarantined: false, keyring.NodeRevoked: false,
 	} {
 		if n := (&keyring.Node{State: state}); n.TokensCount() != want {
-			t.Errorf("%s: %v", state, n.TokensCount())
+			t.Errorf("state %s: TokensCount = %v, want %v", state, n.TokensCount(), want)
 		}
 	}
 }
@@ -175,7 +176,8 @@ func TestANodeReturnsAfterMoreThanADay(t *testing.T) {
 		if returned != tc.want || returned && (after.State != keyring.NodeActive ||
 			after.Reason != keyring.ReasonReturned || !after.StateSince.Equal(at)) || !returned &&
 			after.State != tc.state {
-			t.Errorf("%s: returned %t, %s since %s: %s", name, returned, after.State, after.StateSince, after.Reason)
+			t.Errorf("%s: RecoverNode = %t, state %s since %s, reason %q; want %v (a recovered node is active from now with ReasonReturned, any other keeps its state)",
+				name, returned, after.State, after.StateSince, after.Reason, tc.want)
 		}
 	}
 }

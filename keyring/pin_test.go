@@ -20,7 +20,7 @@ func TestAJoinerTrustsAControlNodeUnderThePinnedRoot(t *testing.T) {
 	} {
 		id, err := keyring.VerifyPinned([]*x509.Certificate{leaf, c.Certificate}, keyring.Pin(c.Certificate), at)
 		if err != nil || id.Node != "n-1" || id.Region != "eu-west" {
-			t.Errorf("%s: %v, %v", name, id, err)
+			t.Errorf("%s: VerifyPinned = %v, %v; want node n-1 in eu-west", name, id, err)
 		}
 	}
 }
@@ -78,11 +78,11 @@ func TestAPinOutlivesAChangeOfCA(t *testing.T) {
 		"next": keyring.Pin(next.Certificate)} {
 		if _, err := keyring.VerifyPinned([]*x509.Certificate{leaf, next.Certificate, cross, old.Certificate},
 			pin, now); err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("VerifyPinned with the pin of the %s CA: %v", name, err)
 		}
 	}
 
 	if _, err := keyring.CrossSign(old.Authority, next.key, next.Authority, now); !fault.Is(err, fault.Invalid) {
-		t.Errorf("cross-signed by a foreign key: %v", err)
+		t.Errorf("CrossSign with another CA's private key: got error %v, want Invalid", err)
 	}
 }

@@ -45,7 +45,8 @@ func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 				if after, err := do(); err == nil {
 					k = after
 				} else if after.State != before.State || after.Uses != before.Uses {
-					rt.Fatalf("an error (%v) moved the key from %s to %s", err, before.State, after.State)
+					rt.Fatalf("a failed operation (%v) changed the key's state or uses: state was %s, is %s; want no change",
+						err, before.State, after.State)
 				}
 			}
 		}
@@ -60,7 +61,7 @@ func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 				if err == nil {
 					joined = append(joined, node)
 					if before.State != keyring.KeyActive && before.State != keyring.KeyRetiring {
-						rt.Fatalf("a %s key admitted a node", before.State)
+						rt.Fatalf("a key in state %s admitted a node, want only active and retiring keys to admit nodes", before.State)
 					}
 				}
 				return after, err
@@ -96,20 +97,21 @@ func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 			}),
 			"": func(rt *rapid.T) {
 				if k.State != before.State && !slices.Contains(allowed[before.State], k.State) {
-					rt.Fatalf("%s → %s", before.State, k.State)
+					rt.Fatalf("key moved from %s to %s, which is not an allowed transition", before.State, k.State)
 				}
 				if k.MaxUses != 0 && k.Uses > k.MaxUses {
-					rt.Fatalf("%d uses of %d", k.Uses, k.MaxUses)
+					rt.Fatalf("key uses = %d, want at most %d", k.Uses, k.MaxUses)
 				}
 				if len(joined) != int(k.Uses) {
-					rt.Fatalf("%d uses for %d joins", k.Uses, len(joined))
+					rt.Fatalf("key uses = %d, want %d, one for each join", k.Uses, len(joined))
 				}
 				if k.NeedsApproval && k.State != keyring.KeyPending && k.State != keyring.KeyRevoked &&
 					k.ApprovedBy != "ben" {
-					rt.Fatalf("it is %s, approved by %q, and ana asked for it", k.State, k.ApprovedBy)
+					rt.Fatalf("key that needs approval is %s with ApprovedBy = %q, want approval by ben because ana requested it",
+						k.State, k.ApprovedBy)
 				}
 				if k.ID != first.ID || k.MaxUses != first.MaxUses || k.ExpiresAt != first.ExpiresAt {
-					rt.Fatal("its identity or scope changed")
+					rt.Fatal("the key's ID, MaxUses or ExpiresAt changed, want them constant")
 				}
 			},
 		})
@@ -179,14 +181,14 @@ func TestNodeInvariantsUnderRandomOperations(t *testing.T) {
 			"": func(rt *rapid.T) {
 				switch moved := n.State != before.State; {
 				case moved && before.State == keyring.NodeRevoked:
-					rt.Fatalf("revoked → %s", n.State)
+					rt.Fatalf("revoked node became %s, want it to stay revoked", n.State)
 				case moved && before.State == keyring.NodeLeft && n.State != keyring.NodeRevoked:
-					rt.Fatalf("left → %s", n.State)
+					rt.Fatalf("departed node became %s, want it to stay left or be revoked", n.State)
 				case moved && before.State == keyring.NodeQuarantined && n.State != keyring.NodeRevoked && !released:
-					rt.Fatalf("quarantined → %s without a release", n.State)
+					rt.Fatalf("quarantined node became %s without a release, want it to stay quarantined or be revoked", n.State)
 				}
 				if n.ProvisioningKey != from.ID {
-					rt.Fatal("the parent changed")
+					rt.Fatal("the node's ProvisioningKey changed, want it constant")
 				}
 			},
 		})
@@ -264,11 +266,12 @@ func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 				for _, k := range keys {
 					count[k.State]++
 					if revoked[k.KID] && k.State != keyring.SigningRevoked {
-						rt.Fatalf("revoked → %s", k.State)
+						rt.Fatalf("revoked session key became %s, want it to stay revoked", k.State)
 					}
 				}
 				if count[keyring.SigningActive] > 1 || count[keyring.SigningAnnounced] > 1 {
-					rt.Fatalf("%d active, %d announced", count[keyring.SigningActive], count[keyring.SigningAnnounced])
+					rt.Fatalf("node has %d active and %d announced session keys, want at most one of each",
+						count[keyring.SigningActive], count[keyring.SigningAnnounced])
 				}
 			},
 		})

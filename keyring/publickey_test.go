@@ -16,12 +16,12 @@ func TestPublicKeyTextRoundTrips(t *testing.T) {
 	t.Parallel()
 	text := keyring.PublicKeyText(public("key"))
 	if want := fmt.Sprintf("%s %x", keyring.KeyID(public("key")), []byte(public("key"))); text != want {
-		t.Errorf("%q, want %q", text, want)
+		t.Errorf("PublicKeyText = %q, want %q", text, want)
 	}
 
 	for _, in := range []string{text, text + "\n", strings.ToUpper(text[17:]), "  " + text[17:]} {
 		if got, err := keyring.ParsePublicKey(in); err != nil || !got.Equal(public("key")) {
-			t.Errorf("%q: %x, %v", in, got, err)
+			t.Errorf("ParsePublicKey(%q) = %x, %v; want the original key", in, got, err)
 		}
 	}
 
@@ -41,7 +41,7 @@ func TestPublicKeyTextRoundTrips(t *testing.T) {
 		_, err := keyring.ParsePublicKey(tc.in)
 		wantRefusal(t, err, fault.Invalid, tc.wantText)
 		if strings.Contains(fmt.Sprint(err), secret.String()) {
-			t.Errorf("%s: the error shows the key", name)
+			t.Errorf("%s: the error contains the secret key, want it omitted", name)
 		}
 	}
 }
@@ -76,7 +76,7 @@ func TestWeakPublicKeyIsRejected(t *testing.T) {
 	// point for any message.
 	identity, _ := hex.DecodeString("0100000000000000000000000000000000000000000000000000000000000000")
 	if !ed25519.Verify(identity, []byte("let me in"), append(bytes.Clone(identity), make([]byte, 32)...)) {
-		t.Error("the library refuses such keys by now: the check can go")
+		t.Error("ed25519.Verify now rejects low-order keys itself, so the check in IssueKey can be removed")
 	}
 }
 
@@ -96,7 +96,7 @@ func FuzzParsePublicKey(f *testing.F) {
 		}
 
 		if again, err := keyring.ParsePublicKey(keyring.PublicKeyText(pub)); err != nil || !again.Equal(pub) {
-			t.Fatalf("%x, then %x, %v", pub, again, err)
+			t.Fatalf("public key %x parsed back from its text as %x, %v; want the same key", pub, again, err)
 		}
 	})
 }

@@ -101,12 +101,12 @@ func TestQuorumAfter(t *testing.T) {
 		err := keyring.QuorumAfter(f, strings.Fields(tc.removing))
 		if tc.want == fine {
 			if err != nil {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("%s: QuorumAfter returned error %v, want nil", name, err)
 			}
 			continue
 		}
 		if !fault.Is(err, tc.want) || !strings.Contains(err.Error(), tc.wantText) {
-			t.Errorf("%s: %v, want %v, with %q", name, err, tc.want, tc.wantText)
+			t.Errorf("%s: QuorumAfter returned error %v, want kind %v containing %q", name, err, tc.want, tc.wantText)
 		}
 	}
 }

@@ -68,14 +68,15 @@ func TestRebindNode(t *testing.T) {
 			if tc.kind != fault.Internal {
 				wantRefusal(t, err, tc.kind, tc.wantText)
 				if after.BoundKey != tc.node.BoundKey {
-					t.Errorf("bound to %s", after.BoundKey)
+					t.Errorf("after the rejected rebind, BoundKey = %s, want %v", after.BoundKey, tc.node.BoundKey)
 				}
 				return
 			}
 
 			if err != nil || after.BoundKey != to.ID || after.ProvisioningKey != from.ID ||
 				after.State != tc.node.State {
-				t.Errorf("bound to %s, joined under %s, %s: %v", after.BoundKey, after.ProvisioningKey, after.State, err)
+				t.Errorf("RebindNode: BoundKey %s, ProvisioningKey %s, state %s, error %v; want the node bound to the successor and otherwise unchanged",
+					after.BoundKey, after.ProvisioningKey, after.State, err)
 			}
 		})
 	}
@@ -114,7 +115,8 @@ func TestFollowRotation(t *testing.T) {
 	} {
 		after, moved := keyring.FollowRotation(tc.node, tc.from, tc.to)
 		if moved != tc.want || (after.BoundKey == to.ID) != tc.want {
-			t.Errorf("%s: moved %t, bound to %s", name, moved, after.BoundKey)
+			t.Errorf("%s: FollowRotation = %t with BoundKey %s, want moved to the successor = %v",
+				name, moved, after.BoundKey, tc.want)
 		}
 	}
 }
@@ -144,7 +146,7 @@ func TestNodeSourceAddressRestrictions(t *testing.T) {
 	} {
 		err := tc.s.AdmitsSource(&tc.node, tc.source)
 		if tc.wantText == "" && err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: AdmitsSource returned error %v, want nil", name, err)
 		}
 		if tc.wantText != "" {
 			wantRefusal(t, err, fault.Denied, tc.wantText)

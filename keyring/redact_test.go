@@ -49,15 +49,15 @@ func TestRedactHidesAKeyAndKeepsItsID(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if got := keyring.Redact(tc.in); got != tc.want {
-				t.Errorf("%s", got)
+				t.Errorf("Redact = %q, want %q", got, tc.want)
 			}
 
 			id, found := keyring.FindSecret(tc.in)
 			if found != (tc.want != tc.in) {
-				t.Errorf("found: %v", found)
+				t.Errorf("FindSecret(%q) found = %v, want true exactly if Redact changes the text", tc.in, found)
 			}
 			if wantID := strings.Contains(tc.want, "kzdvvj2umnduyauf"); found && (id == "kzdvvj2umnduyauf") != wantID {
-				t.Errorf("found by the id %q", id)
+				t.Errorf("FindSecret returned ID %q, want it to be the key's ID = %v", id, wantID)
 			}
 		})
 	}
@@ -79,10 +79,10 @@ func TestRedactHidesADamagedKey(t *testing.T) {
 				"   3 |   key: \"" + in + "\"\n              ^"} {
 				shown := keyring.Redact(quoted)
 				if part := gives(shown); part != "" {
-					t.Fatalf("%q shows %s of the secret", shown, part)
+					t.Fatalf("redacted text %q leaks %s of the secret", shown, part)
 				}
 				if again := keyring.Redact(shown); again != shown {
-					t.Fatalf("%q is hidden twice, as %q", shown, again)
+					t.Fatalf("redacting %q again gave %q, want it unchanged", shown, again)
 				}
 			}
 		}
@@ -100,10 +100,10 @@ func FuzzRedact(f *testing.F) {
 
 		shown := keyring.Redact(before + vector + after)
 		if part := gives(shown); part != "" {
-			t.Errorf("%q shows %s of the secret", shown, part)
+			t.Errorf("redacted text %q leaks %s of the secret", shown, part)
 		}
 		if again := keyring.Redact(shown); again != shown {
-			t.Errorf("%q is hidden twice, as %q", shown, again)
+			t.Errorf("redacting %q again gave %q, want it unchanged", shown, again)
 		}
 	})
 }

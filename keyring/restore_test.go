@@ -172,15 +172,15 @@ func TestRestoredStates(t *testing.T) {
 
 	if got.Admins["u-gone"].RevokedAt.IsZero() || got.Admins["u-new"].RevokedAt.IsZero() ||
 		!got.Admins["u-root"].RevokedAt.IsZero() {
-		t.Errorf("administrators: %v", got.Admins)
+		t.Errorf("administrators = %v, want u-gone and u-new revoked and u-root not revoked", got.Admins)
 	}
 	if got.SigningKeys["s-revoked"].State != keyring.SigningRevoked ||
 		got.SigningKeys["s-mine"].State != keyring.SigningRevoked || got.SigningKeys["s-old"] != nil {
-		t.Errorf("signing keys: %v", got.SigningKeys)
+		t.Errorf("signing keys = %v, want s-revoked and s-mine revoked and s-old absent", got.SigningKeys)
 	}
 	for _, who := range []string{"dev/eve", "dev/mallory"} {
 		if rev := got.Revocations[keyring.RevokeSubject][who]; rev == nil || !rev.Block || !rev.ExpiresAt.IsZero() {
-			t.Errorf("%s is not blocked: %v", who, rev)
+			t.Errorf("revocation of %s = %v, want a block that never expires", who, rev)
 		}
 	}
 
@@ -194,7 +194,7 @@ func TestRestoredStates(t *testing.T) {
 		"node n-new state", "node n-quarantined-since state", "node n-revoked-since state", "user dev/eve state",
 	}
 	if diff := cmp.Diff(want, refused); diff != "" {
-		t.Errorf("stays refused (-want +got):\n%s", diff)
+		t.Errorf("denials that survive the restore mismatch (-want +got):\n%s", diff)
 	}
 }
 
@@ -229,22 +229,23 @@ func TestRestoreWithoutCurrentState(t *testing.T) {
 	switch {
 	case got.Keys["k-1"].State != keyring.KeySuspended, got.Keys["k-2"].State != keyring.KeyRevoked,
 		got.Keys["k-unknown"] != nil:
-		t.Errorf("keys: %v", got.Keys)
+		t.Errorf("keys = %v, want k-1 suspended, k-2 revoked and k-unknown absent", got.Keys)
 	case got.Nodes["n-control"].State != keyring.NodeLeft, got.Nodes["n-self"].State != keyring.NodeActive,
 		got.Nodes["n-proxy"].State != keyring.NodeQuarantined, got.Nodes["n-thief"].State != keyring.NodeRevoked:
-		t.Errorf("nodes: %v", got.Nodes)
+		t.Errorf("nodes = %v, want n-control left, n-self active, n-proxy quarantined and n-thief revoked", got.Nodes)
 	case got.SigningKeys["s-control"].State != keyring.SigningVerifyOnly,
 		got.SigningKeys["s-proxy"].State != keyring.SigningActive:
-		t.Errorf("signing keys: %v", got.SigningKeys)
+		t.Errorf("signing keys = %v, want s-control verify-only and s-proxy active", got.SigningKeys)
 	case got.Admins["u-gone"].RevokedAt.IsZero():
-		t.Error("an administrator whom the audit log remembers as revoked counts")
+		t.Error("administrator u-gone is not revoked, although the audit log reports the revocation")
 	case !got.Revocations[keyring.RevokeSubject]["dev/eve"].Block,
 		got.Revocations[keyring.RevokeSubject]["service/ci"] == nil,
 		got.Revocations[keyring.RevokeSession]["old"] != nil:
-		t.Errorf("revocations: %v", got.Revocations)
+		t.Errorf("revocations = %v, want dev/eve blocked, service/ci revoked and the expired session revocation dropped",
+			got.Revocations)
 	}
 	if len(got.List.Nodes) != 1 || len(got.List.Keys) != 1 || len(got.Refused) != 5 {
-		t.Errorf("list %v, refused %v", got.List, got.Refused)
+		t.Errorf("restore list = %v and refused = %v, want 1 node and 1 key listed and 5 denials", got.List, got.Refused)
 	}
 }
 
@@ -319,12 +320,12 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 		neverAccepts(rt, "before the confirmation", &h.Contents, &got.Contents)
 		for id, n := range got.Nodes {
 			if n.Trusted() && !slices.Contains(kept, id) {
-				rt.Fatalf("node %s is %s before the confirmation", id, n.State)
+				rt.Fatalf("node %s is %s before the confirmation, want only kept nodes trusted", id, n.State)
 			}
 		}
 		for id, k := range got.Keys {
 			if k.State == keyring.KeyActive || k.State == keyring.KeyPending || k.State == keyring.KeyRetiring {
-				rt.Fatalf("key %s is %s before the confirmation", id, k.State)
+				rt.Fatalf("key %s is %s before the confirmation, want no active, pending or retiring key", id, k.State)
 			}
 		}
 
@@ -332,12 +333,12 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 		again := keyring.PlanRestore(keyring.RestoreFacts{Present: &got.Contents, Snapshot: snapshot,
 			Restoration: r, ControlLeaves: facts.ControlLeaves, Now: now})
 		if diff := cmp.Diff(got.Contents, again.Contents); diff != "" {
-			rt.Fatalf("what it made is no fixed point:\n%s", diff)
+			rt.Fatalf("repeating the restore changed the result (-first +second):\n%s", diff)
 		}
 
 		pending := r.Pending(&got.Contents)
 		if diff := cmp.Diff(got.List, pending); diff != "" {
-			rt.Fatalf("pending is not what was listed:\n%s", diff)
+			rt.Fatalf("Pending differs from the restore list (-list +pending):\n%s", diff)
 		}
 
 		for _, held := range pending.Keys {
@@ -363,11 +364,11 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 func neverAccepts(rt *rapid.T, when string, before, after *keyring.Contents) {
 	for id, k := range before.Keys {
 		if after.Keys[id] == nil {
-			rt.Fatalf("%s: key %s is gone", when, id)
+			rt.Fatalf("%s: key %s is missing, want it kept", when, id)
 		}
 		if s := after.Keys[id].State; k.State == keyring.KeyRevoked && s != keyring.KeyRevoked || !opens(k.State) &&
 			opens(s) {
-			rt.Fatalf("%s: key %s was %s and is %s", when, id, k.State, s)
+			rt.Fatalf("%s: key %s changed from %s to %s, want it no more usable than before", when, id, k.State, s)
 		}
 	}
 
@@ -375,19 +376,22 @@ func neverAccepts(rt *rapid.T, when string, before, after *keyring.Contents) {
 		if got := after.Nodes[id]; got == nil || n.State == keyring.NodeRevoked &&
 			got.State != keyring.NodeRevoked || !n.Trusted() && got.Trusted() || !n.TokensCount() &&
 			got.TokensCount() && got.State != keyring.NodeLeft {
-			rt.Fatalf("%s: node %s was %s and is %v", when, id, n.State, got)
+			rt.Fatalf("%s: node %s changed from %s to %v, want it kept and no more trusted than before",
+				when, id, n.State, got)
 		}
 	}
 
 	for id, a := range before.Admins {
 		if got := after.Admins[id]; got == nil || !a.RevokedAt.IsZero() && got.RevokedAt.IsZero() {
-			rt.Fatalf("%s: administrator %s was revoked at %v and is %v", when, id, a.RevokedAt, got)
+			rt.Fatalf("%s: administrator %s (RevokedAt %v) became %v, want the record and any revocation kept",
+				when, id, a.RevokedAt, got)
 		}
 	}
 
 	for kid := range maps.Keys(after.SigningKeys) {
 		if k := before.SigningKeys[kid]; k == nil || !k.Verifies() && after.SigningKeys[kid].Verifies() {
-			rt.Fatalf("%s: signing key %s verifies", when, kid)
+			rt.Fatalf("%s: signing key %s was unknown or did not verify before the restore, and is present or verifies now",
+				when, kid)
 		}
 	}
 
@@ -395,7 +399,8 @@ func neverAccepts(rt *rapid.T, when string, before, after *keyring.Contents) {
 		for value, r := range values {
 			if got := after.Revocations[kind][value]; got == nil || r.Block && !got.Block || !got.ExpiresAt.IsZero() &&
 				(r.ExpiresAt.IsZero() || got.ExpiresAt.Before(r.ExpiresAt)) {
-				rt.Fatalf("%s: %s %s was %v and is %v", when, kind, value, r, got)
+				rt.Fatalf("%s: revocation of %s %s changed from %v to %v, want it at least as strict as before",
+					when, kind, value, r, got)
 			}
 		}
 	}
@@ -407,7 +412,7 @@ func TestRestorationClosesMeshAndFencesSessions(t *testing.T) {
 	t.Parallel()
 	c := &keyring.Contents{}
 	if c.Closed() != nil || c.Fenced(revision.Revision{Epoch: 1, Index: 9}) {
-		t.Error("a mesh that was never restored is closed")
+		t.Error("a mesh that was never restored is closed or fences sessions, want neither")
 	}
 
 	c.Restoration = restoration()
@@ -416,14 +421,15 @@ func TestRestorationClosesMeshAndFencesSessions(t *testing.T) {
 		""} {
 		c.Restoration.Phase = phase
 		if !fault.Is(c.Closed(), fault.Unavailable) || !c.Fenced(revision.Revision{Epoch: 2, Index: 9}) {
-			t.Errorf("phase %q is open", phase)
+			t.Errorf("in restoration phase %q the mesh is open or accepts sessions, want it closed and all sessions fenced",
+				phase)
 		}
 	}
 
 	c.Restoration.Phase = keyring.RestorationConfirmed
 	if c.Closed() != nil || !c.Fenced(revision.Revision{Epoch: 1, Index: 1 << 60}) ||
 		c.Fenced(revision.Revision{Epoch: 2, Index: 1}) {
-		t.Error("confirmed: want sessions of before refused, and of after taken")
+		t.Error("after the confirmation, want the mesh open, sessions from before the restore fenced and later sessions accepted")
 	}
 }
 
@@ -481,7 +487,7 @@ func TestRestorationStatements(t *testing.T) {
 			tc.change(&s)
 			defer func() { signature = kept }()
 			if err := s.Verify("m-1", 1, tc.admin, signature, now); !fault.Is(err, tc.kind) {
-				t.Errorf("%v, want %v", err, tc.kind)
+				t.Errorf("Verify returned error %v, want kind %v", err, tc.kind)
 			}
 		})
 	}
@@ -512,6 +518,6 @@ func TestDenialsAreSortedBySeverityAndOmitSessions(t *testing.T) {
 	}
 	if want := []string{"key k", "node n", "admin a", "signing-key s", "user dev/z",
 		"user dev/a"}; !slices.Equal(got, want) {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("Denials = %q, want %q", got, want)
 	}
 }

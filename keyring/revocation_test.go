@@ -29,15 +29,16 @@ func TestNonBlockingRevocationExpiresWithLongestSession(t *testing.T) {
 		tc.r.Now = now
 		r, err := keyring.NewRevocation(tc.r)
 		if err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: NewRevocation: %v", name, err)
 			continue
 		}
 
 		switch {
 		case tc.over == 0 && r.Over(now.Add(1e6*time.Hour)):
-			t.Errorf("%s: it ends", name)
+			t.Errorf("%s: the revocation expires, want it permanent", name)
 		case tc.over != 0 && (r.Over(now.Add(tc.over-time.Second)) || !r.Over(now.Add(tc.over))):
-			t.Errorf("%s: it ends at %v", name, r.ExpiresAt)
+			t.Errorf("%s: the revocation expires at %v, want exactly when the longest-lived affected token expires",
+				name, r.ExpiresAt)
 		}
 	}
 }
@@ -60,7 +61,7 @@ func TestNewRevocationRefuses(t *testing.T) {
 		"a forged author":      {Kind: keyring.RevokeSession, Value: "x", By: "ana\r\n"},
 	} {
 		if _, err := keyring.NewRevocation(r); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: NewRevocation returned error %v, want Invalid", name, err)
 		}
 	}
 }
@@ -71,12 +72,12 @@ func TestABlockOutlivesALaterRevocation(t *testing.T) {
 	block := keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/a", Block: true}
 
 	if m := keyring.MergeRevocation(block, plain); !m.Block || !m.ExpiresAt.IsZero() || m.Reason != "new" {
-		t.Errorf("plain on block: %+v", m)
+		t.Errorf("revocation merged into a block = %+v, want a permanent block with the new reason", m)
 	}
 	if m := keyring.MergeRevocation(plain, block); !m.Block || !m.ExpiresAt.IsZero() {
-		t.Errorf("block on plain: %+v", m)
+		t.Errorf("block merged into a revocation = %+v, want a permanent block", m)
 	}
 	if m := keyring.MergeRevocation(plain, plain); m.Block || m.ExpiresAt.IsZero() {
-		t.Errorf("plain on plain: %+v", m)
+		t.Errorf("two merged revocations = %+v, want an expiring revocation without a block", m)
 	}
 }

@@ -82,7 +82,7 @@ func TestScheduleKey(t *testing.T) {
 			after, err := keyring.ScheduleKey(tc.key, tc.s, tc.rotator)
 			wantRefusal(t, err, tc.kind, tc.wantText)
 			if diff := cmp.Diff(tc.key, after); diff != "" {
-				t.Errorf("it changed all the same: %s", diff)
+				t.Errorf("the rejected ScheduleKey call changed the key (-want +got):\n%s", diff)
 			}
 		})
 	}
@@ -91,13 +91,14 @@ func TestScheduleKey(t *testing.T) {
 	k.RotateRequested = true
 	off, err := keyring.ScheduleKey(k, keyring.Schedule{}, nil)
 	if err != nil || off.Scheduled() || off.Rotator != "" || off.RotateRequested {
-		t.Errorf("off: %v, %+v", err, off)
+		t.Errorf("removing the schedule: error %v, key %+v; want no schedule, no rotator and no rotation request", err, off)
 	}
 
 	other := in(enrolled(t, plain, "other"), keyring.NodeActive)
 	moved, err := keyring.ScheduleKey(k, keyring.Schedule{Every: week, Rotator: other.ID}, &other)
 	if err != nil || moved.RotateRequested {
-		t.Errorf("moved: %v, requested %v: it was asked of another node", err, moved.RotateRequested)
+		t.Errorf("changing the rotator: error %v, RotateRequested = %v; want false, because the request was for the previous rotator",
+			err, moved.RotateRequested)
 	}
 }
 
@@ -138,7 +139,7 @@ func TestRotationDue(t *testing.T) {
 		"when a quarter of its life is left": {short, now.Add(36 * time.Hour), true},
 	} {
 		if got := keyring.RotationDue(tc.key, tc.at); got != tc.want {
-			t.Errorf("%s: due %v, want %v", name, got, tc.want)
+			t.Errorf("%s: RotationDue = %v, want %v", name, got, tc.want)
 		}
 	}
 
@@ -160,7 +161,7 @@ func TestProposalsForAKeyAreBounded(t *testing.T) {
 	}
 
 	if err := propose(keyring.MaxProposals - 1); err != nil {
-		t.Errorf("the last one: %v", err)
+		t.Errorf("the last proposal within the limit: got error %v, want nil", err)
 	}
 	wantRefusal(t, propose(keyring.MaxProposals), fault.Exhausted, "stored none of them")
 }
@@ -175,7 +176,7 @@ func TestTwoPhaseRotation(t *testing.T) {
 	next := proposed(t, k, n, "next", at)
 	if !next.Proposed() || next.Predecessor != k.ID || next.Name != k.Name || next.MaxUses != 3 ||
 		next.Uses != 0 || next.Rotator != n.ID {
-		t.Fatalf("proposal: %+v", next)
+		t.Fatalf("proposal = %+v, want an unused proposed successor with its predecessor's name, MaxUses and rotator", next)
 	}
 
 	_, err := keyring.AdmitJoin(next, facts(func(f *keyring.JoinFacts) { f.Now = at }))
@@ -197,15 +198,17 @@ func TestTwoPhaseRotation(t *testing.T) {
 	}
 	if before.State != keyring.KeyRetiring || before.Successor != next.ID ||
 		!before.GraceUntil.Equal(later.Add(2*day)) {
-		t.Errorf("predecessor: %+v", before)
+		t.Errorf("predecessor = %+v, want it retiring, linked to its successor, with two days of grace from the completion",
+			before)
 	}
 	if after.State != keyring.KeyActive || after.RotateGrace != 2*day || !after.NotBefore.Equal(later) ||
 		!after.ExpiresAt.Equal(later.Add(4*week)) {
-		t.Errorf("successor: %s from %s to %s", after.State, after.NotBefore, after.ExpiresAt)
+		t.Errorf("successor is %s, valid from %s to %s; want it active for four weeks from the completion, with RotateGrace of two days",
+			after.State, after.NotBefore, after.ExpiresAt)
 	}
 
 	if keyring.RotationDue(after, later.Add(week-time.Second)) || !keyring.RotationDue(after, later.Add(week)) {
-		t.Error("the successor's schedule does not count from when it became active")
+		t.Error("the successor is not due for rotation exactly one week after it became active")
 	}
 	if _, err := keyring.AdmitJoin(after, facts(func(f *keyring.JoinFacts) { f.Now = later })); err != nil {
 		t.Errorf("join with the successor: %v", err)
@@ -214,7 +217,7 @@ func TestTwoPhaseRotation(t *testing.T) {
 	again, same, err := keyring.CompleteRotation(before, after,
 		keyring.CompletionRequest{By: n, Now: later.Add(time.Hour)})
 	if diff := cmp.Diff([]keyring.Key{before, after}, []keyring.Key{again, same}); err != nil || diff != "" {
-		t.Errorf("completed again: %v %s", err, diff)
+		t.Errorf("repeating CompleteRotation: error %v, want nil and unchanged keys (-want +got):\n%s", err, diff)
 	}
 }
 
@@ -261,7 +264,7 @@ func TestProposeSuccessorAuthorization(t *testing.T) {
 			_, replaced, err := keyring.ProposeSuccessor(tc.key, tc.r)
 			wantRefusal(t, err, tc.kind, tc.wantText)
 			if replaced != nil {
-				t.Error("it replaced a proposal all the same")
+				t.Error("the rejected ProposeSuccessor call replaced a proposal, want none replaced")
 			}
 		})
 	}
@@ -269,19 +272,21 @@ func TestProposeSuccessorAuthorization(t *testing.T) {
 	same, replaced, err := keyring.ProposeSuccessor(k,
 		keyring.ProposalRequest{SuccessorPublicKey: public("open"), By: n, Open: &open, Now: at.Add(-day)})
 	if diff := cmp.Diff(open, same); err != nil || replaced != nil || diff != "" {
-		t.Errorf("the same proposal again: %v, replaced %v, %s", err, replaced, diff)
+		t.Errorf("repeating a proposal: error %v, replaced %v; want the existing proposal back and none replaced (-want +got):\n%s",
+			err, replaced, diff)
 	}
 
 	next, replaced, err := keyring.ProposeSuccessor(k,
 		keyring.ProposalRequest{SuccessorPublicKey: public("next"), By: n, Open: &open, Now: at})
 	if err != nil || replaced == nil || replaced.ID != open.ID || replaced.State != keyring.KeyRevoked ||
 		replaced.Reason == "" || !next.Proposed() {
-		t.Errorf("another proposal: %v, %+v, replaced %+v", err, next, replaced)
+		t.Errorf("second proposal: error %v, proposal %+v, replaced %+v; want it accepted and the first revoked with a reason",
+			err, next, replaced)
 	}
 
 	if _, _, err := keyring.ProposeSuccessor(k, keyring.ProposalRequest{SuccessorPublicKey: public("next"),
 		By: n, Now: at.Add(-30 * time.Second)}); err != nil {
-		t.Errorf("a rotator whose clock is half a minute ahead: %v", err)
+		t.Errorf("proposal from a rotator whose clock is 30 seconds ahead: got error %v, want nil", err)
 	}
 }
 
@@ -330,7 +335,7 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 				keyring.CompletionRequest{By: tc.by, Now: at})
 			wantRefusal(t, err, tc.kind, tc.wantText)
 			if diff := cmp.Diff([]keyring.Key{tc.key, tc.successor}, []keyring.Key{before, after}); diff != "" {
-				t.Errorf("they changed all the same: %s", diff)
+				t.Errorf("the rejected CompleteRotation call changed the keys (-want +got):\n%s", diff)
 			}
 		})
 	}
@@ -347,12 +352,13 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 		swept, changed := keyring.SweepProposal(next, tc.predecessor, at)
 		if changed != tc.closes || (swept.State == keyring.KeyRevoked) != tc.closes ||
 			(swept.Reason != "") != tc.closes {
-			t.Errorf("sweep, predecessor %s: changed %v, %s %q", name, changed, swept.State, swept.Reason)
+			t.Errorf("SweepProposal with predecessor %q: changed = %v, state %s, reason %q; want revoked with a reason = %v",
+				name, changed, swept.State, swept.Reason, tc.closes)
 		}
 	}
 
 	if _, changed := keyring.SweepProposal(operatorsPending, nil, at); changed {
-		t.Error("sweep: it closed a key that an operator has yet to activate")
+		t.Error("SweepProposal changed a pending key that an operator has yet to activate, want it unchanged")
 	}
 }
 
@@ -368,7 +374,8 @@ func TestAnOperatorsRotationInheritsTheSchedule(t *testing.T) {
 		Grace: day, Now: now})
 	if err != nil || after.RotateEvery != week || after.RotateGrace != day || after.Rotator != n.ID ||
 		after.RotateRequested || before.RotateRequested {
-		t.Errorf("%v: %+v then %+v", err, before, after)
+		t.Errorf("RotateKey: error %v, predecessor %+v, successor %+v; want the schedule inherited and the rotation request cleared on both",
+			err, before, after)
 	}
 }
 
@@ -472,7 +479,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 			"join": one(func(rt *rapid.T, k keyring.Key) (keyring.Key, error) {
 				after, err := keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now = at }))
 				if err == nil && k.Proposed() {
-					rt.Fatal("a proposal admitted a node")
+					rt.Fatal("a proposed key admitted a node, want the join rejected")
 				}
 				return after, err
 			}),
@@ -501,15 +508,15 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 						inUse++
 					}
 					if k.MaxUses != 0 && k.Uses > k.MaxUses {
-						rt.Fatalf("%d uses of %d", k.Uses, k.MaxUses)
+						rt.Fatalf("key uses = %d, want at most %d", k.Uses, k.MaxUses)
 					}
 					if revoked[id] && k.State != keyring.KeyRevoked {
-						rt.Fatalf("revoked → %s", k.State)
+						rt.Fatalf("revoked key became %s, want it to stay revoked", k.State)
 					}
 					revoked[id] = k.State == keyring.KeyRevoked
 				}
 				if inUse > 1 || waiting > 1 {
-					rt.Fatalf("%d keys in use, %d proposed", inUse, waiting)
+					rt.Fatalf("chain has %d keys in use and %d proposed, want at most one of each", inUse, waiting)
 				}
 			},
 		})

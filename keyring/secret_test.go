@@ -34,7 +34,7 @@ func TestSecretMatchesProtocolVector(t *testing.T) {
 	t.Parallel()
 	s := vectorSecret(t)
 	if s.String() != vector {
-		t.Errorf("wrote %s", s.String())
+		t.Errorf("secret = %s, want the protocol's test vector", s.String())
 	}
 
 	read, err := keyring.ParseSecret("  " + vector + "\n")
@@ -43,11 +43,11 @@ func TestSecretMatchesProtocolVector(t *testing.T) {
 	}
 	if read.ID() != "kzdvvj2umnduyauf" || read.Pin() != s.Pin() || !read.PublicKey().Equal(s.PublicKey()) ||
 		!read.PrivateKey().Equal(s.PrivateKey()) {
-		t.Errorf("read %v with pin %x", read, read.Pin())
+		t.Errorf("parsed secret = %v with pin %x, want the ID, pin and key pair of the original", read, read.Pin())
 	}
 
 	if !regexp.MustCompile(`^iapk_[a-z2-7]{16}_[0-9A-Za-z]{96}$`).MatchString(vector) {
-		t.Error("secret scanners miss the vector")
+		t.Error("the test vector does not match the pattern that secret scanners use")
 	}
 }
 
@@ -78,10 +78,10 @@ func TestParseSecretNamesTheRule(t *testing.T) {
 			t.Parallel()
 			_, err := keyring.ParseSecret(tc.in)
 			if !errors.Is(err, tc.want) || !fault.Is(err, fault.Invalid) {
-				t.Fatalf("got %v, want %v", err, tc.want)
+				t.Fatalf("ParseSecret returned error %v, want %v of kind Invalid", err, tc.want)
 			}
 			if len(tc.in) > 40 && strings.Contains(err.Error(), tc.in[30:40]) {
-				t.Errorf("the error quotes the key: %v", err)
+				t.Errorf("the error contains part of the secret, want none: %v", err)
 			}
 		})
 	}
@@ -107,15 +107,15 @@ func TestSecretIsRedactedWhenPrinted(t *testing.T) {
 		"seed in Go": "0x4, 0x5, 0x6",
 	} {
 		if strings.Contains(out, leak) {
-			t.Errorf("the %s leaks: %s", what, out)
+			t.Errorf("formatted output leaks the secret (%s): %s", what, out)
 		}
 	}
 
 	if !strings.Contains(out, "iapk_kzdvvj2umnduyauf_[redacted]") {
-		t.Errorf("the id is missing: %s", out)
+		t.Errorf("formatted output lacks the redacted form with the key ID: %s", out)
 	}
 	if _, err := s.MarshalText(); err == nil {
-		t.Error("it marshals")
+		t.Error("MarshalText of a secret succeeded, want an error")
 	}
 }
 
@@ -124,7 +124,7 @@ func TestZeroSecretIsInvalid(t *testing.T) {
 	var s keyring.ProvisioningSecret
 	if !s.IsZero() || s.String() != "" || s.ID() != "" || s.PublicKey() != nil || s.PrivateKey() != nil ||
 		s.Pin() != [32]byte{} {
-		t.Errorf("the zero secret is %q", s.String())
+		t.Errorf("zero secret = %q, want IsZero and empty results from all accessors", s.String())
 	}
 }
 
@@ -133,11 +133,11 @@ func TestGeneratedKeysDiffer(t *testing.T) {
 	a, errA := keyring.GenerateKey([32]byte{1}, nil)
 	b, errB := keyring.GenerateKey([32]byte{1}, nil)
 	if err := errors.Join(errA, errB); err != nil || a.ID() == b.ID() {
-		t.Errorf("%v and %v: %v", a, b, err)
+		t.Errorf("GenerateKey twice gave %v and %v, error %v; want different IDs", a, b, err)
 	}
 
 	if _, err := keyring.GenerateKey([32]byte{1}, strings.NewReader("short")); err == nil {
-		t.Error("a key of too little randomness")
+		t.Error("GenerateKey with too few random bytes succeeded, want an error")
 	}
 }
 
@@ -153,12 +153,12 @@ func FuzzParseSecret(f *testing.F) {
 		if err != nil {
 			var rule keyring.KeyFormatError
 			if !errors.As(err, &rule) || !fault.Is(err, fault.Invalid) {
-				t.Fatalf("an error without a rule: %v", err)
+				t.Fatalf("ParseSecret returned error %v, want a KeyFormatError of kind Invalid", err)
 			}
 			return
 		}
 		if s.String() != strings.TrimSpace(in) {
-			t.Fatalf("two spellings of one key: %q", in)
+			t.Fatalf("ParseSecret accepted %q, which is not the canonical form of the key", in)
 		}
 	})
 }

@@ -77,10 +77,10 @@ func TestALaterSessionKeyIsAnnouncedFirst(t *testing.T) {
 
 	second := announced(t, n, "s2", byKID(first, announced(t, other, "o1", nil)))
 	if second.State != keyring.SigningAnnounced || !second.ActiveAt.IsZero() {
-		t.Errorf("second: %+v", second)
+		t.Errorf("second session key = %+v, want it announced and not yet active", second)
 	}
 	if again := announced(t, n, "s2", byKID(first, second)); !cmp.Equal(again, second) {
-		t.Errorf("announced again: %+v", again)
+		t.Errorf("announcing the second key again = %+v, want the existing key unchanged", again)
 	}
 
 	_, err := keyring.AnnounceSessionKey(n, public("s3"), byKID(first, second), now)
@@ -95,7 +95,7 @@ func TestALaterSessionKeyIsAnnouncedFirst(t *testing.T) {
 
 	if k := announced(t, n, "s4",
 		byKID(inState(first, keyring.SigningRevoked))); k.State != keyring.SigningActive {
-		t.Errorf("with the active key revoked, the next one is %s: nobody could sign in", k.State)
+		t.Errorf("key announced after the active key was revoked is %s, want active so that users can sign in", k.State)
 	}
 }
 
@@ -114,7 +114,7 @@ func TestAnnounceSessionKeyAuthorization(t *testing.T) {
 		"half a key":       {n, public("s")[:16], fault.Invalid},
 	} {
 		if _, err := keyring.AnnounceSessionKey(tc.node, tc.pub, nil, now); !fault.Is(err, tc.kind) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: AnnounceSessionKey returned error %v, want kind %v", name, err, tc.kind)
 		}
 	}
 }
@@ -132,20 +132,20 @@ func TestAssertionKeysRotatePerRegionAndSelector(t *testing.T) {
 
 	first := announce("eu-west", "")
 	if first.State != keyring.SigningActive {
-		t.Errorf("the first of its slot is %s", first.State)
+		t.Errorf("first assertion key of a region and selector is %s, want active", first.State)
 	}
 	if k := announce("eu-west", "", first); k.State != keyring.SigningAnnounced {
-		t.Errorf("the second is %s", k.State)
+		t.Errorf("second assertion key is %s, want announced", k.State)
 	}
 	if k := announce("eu-west", "", inState(first, keyring.SigningRevoked)); k.State != keyring.SigningActive {
-		t.Errorf("one after a revoked one is %s: nothing else could sign meanwhile", k.State)
+		t.Errorf("assertion key that follows a revoked key is %s, want active because no other key can sign", k.State)
 	}
 
 	for slot, k := range map[string]keyring.SigningKey{
 		"another region": announce("us-east", "", first), "another selector": announce("eu-west", "x=y", first),
 	} {
 		if k.State != keyring.SigningActive {
-			t.Errorf("%s: %s", slot, k.State)
+			t.Errorf("first assertion key for %s is %s, want active", slot, k.State)
 		}
 	}
 
@@ -153,7 +153,7 @@ func TestAssertionKeysRotatePerRegionAndSelector(t *testing.T) {
 		"Ed25519": ed25519SPKI(t)} {
 		_, err := keyring.AnnounceAssertionKey("eu-west", "", spki, nil, now)
 		if !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("public key %q: AnnounceAssertionKey returned error %v, want Invalid", name, err)
 		}
 	}
 }
@@ -183,12 +183,13 @@ func TestPromotionLeavesOneActiveKey(t *testing.T) {
 
 	got := byKID(changed...)
 	if len(got) != 2 || got[second.KID].State != keyring.SigningActive || got[second.KID].ActiveAt != later {
-		t.Fatalf("changed %+v", changed)
+		t.Fatalf("Promote changed %+v, want two keys changed and the second key active from the promotion", changed)
 	}
 	old := got[first.KID]
 	if old.State != keyring.SigningVerifyOnly || old.RotateRequested ||
 		old.RetireAt != later.Add(keyring.SessionTokenLife+keyring.Skew) {
-		t.Errorf("the old key: %+v", old)
+		t.Errorf("previous key = %+v, want it verify-only until its last token expires, with the rotation request cleared",
+			old)
 	}
 
 	_, err = keyring.Promote(*got[second.KID], byKID(*got[second.KID]), later)
@@ -239,7 +240,7 @@ func TestSigningKeyTransitions(t *testing.T) {
 					t.Error(err)
 				}
 				if after.State != want {
-					t.Errorf("it is %s, want %s", after.State, want)
+					t.Errorf("signing key state = %s, want %s", after.State, want)
 				}
 			})
 		}
@@ -261,13 +262,13 @@ func TestKeyVerifiesUntilLastTokenExpires(t *testing.T) {
 		"while what it signed in ignorance may stand": {now.Add(time.Hour), end.Add(time.Hour - time.Second)},
 	} {
 		if _, changed := keyring.SweepSigningKey(k, tc.known, tc.at); changed || !k.Verifies() {
-			t.Errorf("it is retired %s", name)
+			t.Errorf("the key is retired or stops verifying %s, want it to keep verifying", name)
 		}
 	}
 
 	if after, changed := keyring.SweepSigningKey(k, now, end); !changed ||
 		after.State != keyring.SigningRetired || after.Verifies() {
-		t.Errorf("it is %s after its last token", after.State)
+		t.Errorf("key state after its last token expired = %s, want retired and no longer verifying", after.State)
 	}
 }
 
@@ -319,7 +320,7 @@ func TestReadyToPromote(t *testing.T) {
 
 		got := keyring.ReadyToPromote(k, keyring.PromoteFacts{Now: now, ListeningSince: tc.since, Acks: tc.acks})
 		if diff := cmp.Diff(tc.want, got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: ReadyToPromote mismatch (-want +got):\n%s", name, diff)
 		}
 	}
 }

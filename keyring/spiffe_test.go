@@ -36,7 +36,8 @@ func TestParseID(t *testing.T) {
 	} {
 		got, err := keyring.ParseID(named(t, uri))
 		if diff := cmp.Diff(want, got); err != nil || diff != "" || got.String() != uri {
-			t.Errorf("%s: %s %v, written as %s", uri, diff, err, got)
+			t.Errorf("ParseID(%s): diff (-want +got) %s, error %v, String() = %s; want the ID to match and round-trip",
+				uri, diff, err, got)
 		}
 	}
 }
@@ -71,7 +72,7 @@ func TestParseIDRefuses(t *testing.T) {
 		"capitals in the domain": named(t, "spiffe://MESH.example/admin/ana"),
 	} {
 		if id, err := keyring.ParseID(cert); !fault.Is(err, fault.Unauthenticated) {
-			t.Errorf("%s: %v, %v", name, id, err)
+			t.Errorf("%s: ParseID = %v, %v; want Unauthenticated", name, id, err)
 		}
 	}
 }
@@ -86,12 +87,12 @@ func FuzzParseID(f *testing.F) {
 		id, err := keyring.ParseID(cert)
 		if err != nil {
 			if !fault.Is(err, fault.Unauthenticated) {
-				t.Fatalf("of kind %v: %v", fault.KindOf(err), err)
+				t.Fatalf("ParseID error kind = %v, want Unauthenticated: %v", fault.KindOf(err), err)
 			}
 			return
 		}
 		if got := id.String(); len(cert.URIs) != 1 || got != cert.URIs[0].String() {
-			t.Fatalf("%v reads as %s", cert.URIs, got)
+			t.Fatalf("ParseID accepted URIs %v as %s, want exactly one URI that round-trips", cert.URIs, got)
 		}
 	}
 

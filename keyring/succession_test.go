@@ -47,10 +47,10 @@ func TestCertificatesFromOtherHistories(t *testing.T) {
 			presented{[]*x509.Certificate{latest(other).chain[0], active.chain[1]}, nil}, false, false},
 	} {
 		if err := view.VerifyRelatedControlNode(tc.chain, tc.succession, as.at); (err == nil) != tc.related {
-			t.Errorf("%s: VerifyRelatedControlNode: %v", name, err)
+			t.Errorf("%s: VerifyRelatedControlNode returned error %v, want success = %v", name, err, tc.related)
 		}
 		if _, err := view.VerifyLaterNode(tc.chain[0], tc.succession); (err == nil) != tc.laterNode {
-			t.Errorf("%s: VerifyLaterNode: %v", name, err)
+			t.Errorf("%s: VerifyLaterNode returned error %v, want success = %v", name, err, tc.laterNode)
 		}
 	}
 }

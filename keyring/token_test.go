@@ -28,14 +28,15 @@ func TestNonSecretKeyHasDistinctPrefix(t *testing.T) {
 	got, err := keyring.ParseSecret(text)
 	if err != nil || !strings.HasPrefix(text, "iapj_") || !got.IsPublic() || secret.IsPublic() ||
 		got.String() != text || got.ID() != secret.ID() || got.Pin() != secret.Pin() {
-		t.Errorf("%s: %v, %v", text, got, err)
+		t.Errorf("ParseSecret(%s) = %v, %v; want a public key with the prefix iapj_ and the ID and pin of the secret",
+			text, got, err)
 	}
 
 	if _, found := keyring.FindSecret(text); found {
-		t.Error("it is taken for a secret")
+		t.Error("FindSecret reports the non-secret key as a secret, want no match")
 	}
 	if _, err := keyring.ParseSecret("iapj_" + strings.TrimPrefix(secret.String(), "iapk_")); err == nil {
-		t.Error("a secret passes with an edited prefix")
+		t.Error("ParseSecret accepted a secret whose prefix was edited to iapj_, want an error")
 	}
 }
 
@@ -61,7 +62,7 @@ func TestInvalidTokenRulesAreRejected(t *testing.T) {
 		_, r := requestWithToken(t)
 		change(&r)
 		if _, err := keyring.IssueKey(r); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), says) {
-			t.Errorf("%v, want %q", err, says)
+			t.Errorf("IssueKey returned error %v, want Invalid containing %q", err, says)
 		}
 	}
 }
@@ -73,7 +74,7 @@ func TestEveryKeyUseChecksTokenFirst(t *testing.T) {
 	_, r := requestWithToken(t)
 	k, err := keyring.IssueKey(r)
 	if err != nil || k.Proof() != nil {
-		t.Fatalf("proof %x, %v", k.Proof(), err)
+		t.Fatalf("IssueKey: proof %x, error %v; want a key without a proof", k.Proof(), err)
 	}
 
 	k.State = keyring.KeyRevoked
@@ -86,7 +87,7 @@ func TestEveryKeyUseChecksTokenFirst(t *testing.T) {
 		for use, err := range map[string]error{"admit": admit, "enrol": enrol, "call": service.CheckService(r.Now),
 			"resume": keyring.ResumeJoin(k, keyring.Node{}, keyring.JoinIdentity{Voucher: v})} {
 			if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "it demands a token") {
-				t.Errorf("%s with %v: %v", use, v, err)
+				t.Errorf("%s with voucher %v: got error %v, want Denied because a token is required", use, v, err)
 			}
 		}
 	}

@@ -31,7 +31,7 @@ func TestAnOldViewTakesNoAggregatorForLeft(t *testing.T) {
 	} {
 		at, age := began.Add(time.Duration(step.at)*time.Second), time.Duration(step.age)*time.Second
 		if got := s.haveLeft(step.id, step.record, at, age); got != step.left {
-			t.Errorf("%+v: got %v", step, got)
+			t.Errorf("haveLeft for step %+v = %v, want %v", step, got, step.left)
 		}
 	}
 }

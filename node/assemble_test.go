@@ -41,7 +41,7 @@ func TestAssembleNodeWithAllRoles(t *testing.T) {
 		} {
 			for _, name := range want {
 				if !slices.Contains(stages[stage], name) {
-					t.Errorf("stage %d lacks %q: %q", stage, name, stages[stage])
+					t.Errorf("stage %d lacks the task %q; its tasks are %q", stage, name, stages[stage])
 				}
 			}
 		}

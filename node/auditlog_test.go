@@ -24,6 +24,6 @@ func TestNodesSpreadOverTheNearestAggregators(t *testing.T) {
 	}
 
 	if len(chosen) != 2 || chosen["b"] < 35 || chosen["c"] < 35 {
-		t.Error(chosen)
+		t.Errorf("aggregators chosen by 100 nodes = %v, want only b and c, each at least 35 times", chosen)
 	}
 }

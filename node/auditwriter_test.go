@@ -25,9 +25,9 @@ func TestAggregatorDoesNotJudgeRecordsByPlaceholder(t *testing.T) {
 		State: keyring.NodeActive}})
 
 	if views.Load().Keyring.Node("n-new") == nil {
-		t.Fatal("the view lacks the placeholder")
+		t.Fatal("the view has no placeholder for node n-new, want one")
 	}
 	if writer := views.writerOf("n-new"); writer != nil {
-		t.Errorf("the node's records are judged as %+v", writer)
+		t.Errorf("writerOf(n-new) = %+v, want nil for a placeholder", writer)
 	}
 }

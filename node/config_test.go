@@ -39,12 +39,12 @@ func TestConfigReadsAndHolds(t *testing.T) {
 	}
 	if c.Name != "eu-west-1" || c.Join.Key.File != "/etc/iapmesh/key" || c.Listen.Proxy != ":8443" ||
 		c.Log.Format != "json" {
-		t.Errorf("config: %+v", c)
+		t.Errorf("config = %+v, want the name, join key file, proxy listener and log format from the YAML", c)
 	}
 
 	empty, err := node.ReadConfig("node.yaml", strings.NewReader(" \n"))
 	if err != nil || empty.DataDir != "/var/lib/iapmesh" || len(empty.Roles) != 1 {
-		t.Errorf("defaults: %+v, %v", empty, err)
+		t.Errorf("ReadConfig of an empty file = %+v, %v; want data_dir /var/lib/iapmesh and one role", empty, err)
 	}
 }
 
@@ -63,7 +63,7 @@ func TestConfigIsDecodedStrictly(t *testing.T) {
 	} {
 		if c, err := node.ReadConfig("node.yaml", strings.NewReader(tc.yaml)); !fault.Is(err, fault.Invalid) ||
 			!strings.Contains(err.Error(), tc.want) {
-			t.Errorf("%s: %+v, %v, want invalid, with %q", name, c, err, tc.want)
+			t.Errorf("%s: ReadConfig = %+v, %v; want Invalid containing %q", name, c, err, tc.want)
 		}
 	}
 }
@@ -142,16 +142,16 @@ func TestEveryFieldOfTheConfigHasItsRule(t *testing.T) {
 	} {
 		c, err := node.ReadConfig("node.yaml", strings.NewReader(strings.Replace(goodConfig, tc.from, tc.to, 1)))
 		if err != nil {
-			t.Errorf("%s: %v", tc.to, err)
+			t.Errorf("ReadConfig with %s: %v", tc.to, err)
 			continue
 		}
 
 		if err := c.Validate(); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.want) {
-			t.Errorf("%s: %v, want invalid, with %q", tc.to, err, tc.want)
+			t.Errorf("Validate with %s = %v, want Invalid containing %q", tc.to, err, tc.want)
 		}
 		for _, err := range fault.List(c.Validate()) {
 			if field := diag.Field.In(err); field == "" || !strings.HasPrefix(err.Error(), field) {
-				t.Errorf("%v: its field is %q", err, field)
+				t.Errorf("error %q is tagged with field %q, want a field that the message starts with", err, field)
 			}
 		}
 	}
@@ -160,7 +160,7 @@ func TestEveryFieldOfTheConfigHasItsRule(t *testing.T) {
 	err := nothing.Validate()
 	for _, want := range []string{"name", "region", "roles", "data_dir", "listen.mesh"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%v, want %q among all problems at once", err, want)
+			t.Errorf("Validate of an empty config = %v, want all problems at once, including %q", err, want)
 		}
 	}
 }
@@ -189,7 +189,7 @@ func TestCredentials(t *testing.T) {
 		"a variable": {Env: "IAPMESH_TEST_KEY"}, "systemd": {Credential: "good"},
 	} {
 		if got, err := c.Read(); err != nil || got != secret {
-			t.Errorf("%s: %q, %v", name, got, err)
+			t.Errorf("%s: Read = %q, %v; want the secret", name, got, err)
 		}
 	}
 
@@ -210,7 +210,7 @@ func TestCredentials(t *testing.T) {
 		got, err := tc.c.Read()
 		if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.want) || got != "" ||
 			strings.Contains(err.Error(), secret) {
-			t.Errorf("%s: %q, %v, want invalid, with %q", name, got, err, tc.want)
+			t.Errorf("%s: Read = %q, %v; want no value and Invalid containing %q, without the secret", name, got, err, tc.want)
 		}
 	}
 }

@@ -18,7 +18,7 @@ func deleteRunning(t *testing.T, mesh *nodetest.Mesh, n *nodetest.Region) {
 	t.Helper()
 	mesh.Eventually("the node is deleted", func() bool { return n.TryRemove() == nil })
 	if removed, ok := errors.AsType[*membership.RemovedError](n.AwaitEnd()); !ok || !removed.LogUploaded {
-		t.Fatalf("the node ended with %v", removed)
+		t.Fatalf("the deleted node stopped with RemovedError %v, want one with LogUploaded set", removed)
 	}
 }
 
@@ -44,7 +44,8 @@ func TestLogOfDeletedHealthyNodeVerifies(t *testing.T) {
 		deleteRunning(t, mesh, n)
 
 		if proof := scenario.ProveLog(t, mesh, id); !proof.Complete {
-			t.Errorf("%s: %v, open ends %v", name, proof.Err, proof.OpenEnds)
+			t.Errorf("%s: the log proof is incomplete (error %v, open ends %v), want it complete",
+				name, proof.Err, proof.OpenEnds)
 		}
 	}
 }
@@ -65,7 +66,8 @@ func TestDeletedProxyShipsTheRecordsOfItsShutdown(t *testing.T) {
 	<-ended
 
 	if proof := scenario.ProveLog(t, mesh, id); !proof.Complete {
-		t.Errorf("%v, open ends %v", proof.Err, proof.OpenEnds)
+		t.Errorf("the deleted proxy's log proof is incomplete (error %v, open ends %v), want it complete",
+			proof.Err, proof.OpenEnds)
 	}
 	if !slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{Node: id, Limit: 100}),
 		func(r *iapmeshv1.QueryResponse) bool { return scenario.Decode(t, r).Kind == audit.KindRefusals }) {

@@ -59,7 +59,7 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 		}
 		for key := range member {
 			if admit(key) != want(key) {
-				t.Errorf("%s may hold %s: %v", node, key, admit(key))
+				t.Errorf("follower %s receives key %s = %v, want the opposite", node, key, admit(key))
 			}
 		}
 	}
@@ -80,12 +80,13 @@ func TestOnlyAggregatorsFollowFormerNodes(t *testing.T) {
 
 		version, admit, err := views.followerScope(t.Context(), n.ID, change.Revision)
 		if err != nil || admit(state.FormerPath("n-2")) != want || admit(state.PrefixAuditLoss+"1") != want {
-			t.Errorf("%s: want %t, and no error: %v", role, want, err)
+			t.Errorf("role %s: want former nodes and audit losses replicated = %t and no error; got a different scope or error %v",
+				role, want, err)
 		}
 		versions[version] = true
 	}
 
 	if len(versions) != 2 {
-		t.Error("a proxy that becomes an aggregator would not get the earlier records")
+		t.Error("proxies and aggregators have the same scope version, want different ones so that a promoted proxy gets the earlier records")
 	}
 }

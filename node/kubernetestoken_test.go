@@ -29,7 +29,7 @@ func TestKubernetesTokensInNodeYAML(t *testing.T) {
 			err = c.Validate()
 		}
 		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", rest, err, want)
+			t.Errorf("kubernetes_tokens: %s: got error %v, want %q (empty means no error)", rest, err, want)
 		}
 	}
 }

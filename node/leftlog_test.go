@@ -35,21 +35,22 @@ func TestLeaveUploadsAndClosesTheLogOfADeletedNode(t *testing.T) {
 		t.Helper()
 		if !slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{Node: id, Limit: 100}),
 			func(r *iapmeshv1.QueryResponse) bool { return scenario.Decode(t, r).Decision == audit.Allow }) {
-			t.Error("the aggregator lacks what it decided while it was cut off")
+			t.Error("the aggregator lacks the decision that the proxy recorded while it was cut off")
 		}
 	}
 
 	proxy, id := deletedWithRecords(mesh, "px")
 	if scenario.ProveLog(t, mesh, id).OK {
-		t.Fatal("its log verifies before its end is known")
+		t.Fatal("the deleted proxy's log verifies before Leave, want it unverifiable while its end is unknown")
 	}
 
 	left, err := node.Leave(t.Context(), proxy.Config(), env)
 	if err != nil || left.Unsent != 0 || left.EndUnknown {
-		t.Fatalf("%+v, %v", left, err)
+		t.Fatalf("Leave = %+v, %v; want no unsent records and a known end of the log", left, err)
 	}
 	if proof := scenario.ProveLog(t, mesh, id); !proof.Complete {
-		t.Errorf("%v, %v", proof.Err, proof.OpenEnds)
+		t.Errorf("the log proof after Leave is incomplete (error %v, open ends %v), want it complete",
+			proof.Err, proof.OpenEnds)
 	}
 	wantDecision(id)
 
@@ -66,7 +67,7 @@ func TestLeaveUploadsAndClosesTheLogOfADeletedNode(t *testing.T) {
 		left, err = node.Leave(t.Context(), proxy.Config(), env)
 	}
 	if err != nil || left.NodeID == id || left.Unsent != 0 {
-		t.Fatalf("%+v, %v", left, err)
+		t.Fatalf("Leave after rejoining = %+v, %v; want a new node ID and no unsent records", left, err)
 	}
 	wantDecision(id)
 }

@@ -126,7 +126,8 @@ func TestEveryCertificateFieldGetsAWarning(t *testing.T) {
 	}
 
 	if checked == 0 || len(exempt) > 0 {
-		t.Errorf("%d fields were checked, and these do not exist: %v", checked, exempt)
+		t.Errorf("checked %d fields, with unused exemptions %v; want at least one field checked and no unused exemptions",
+			checked, exempt)
 	}
 }
 

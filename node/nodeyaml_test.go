@@ -39,7 +39,7 @@ func TestCheckReadsTheFilesOfTheBucket(t *testing.T) {
 	c.Audit.Bucket.CAFile = key.File
 	for _, want := range []string{"audit.bucket.secret_access_key", "no PEM certificate"} {
 		if err := c.Check(); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("got %v, want %q", err, want)
+			t.Errorf("Check with bad bucket files = %v, want an error containing %q", err, want)
 		}
 	}
 }
@@ -60,7 +60,7 @@ func TestDialOutExcludesListenersAndOtherRoles(t *testing.T) {
 		}
 
 		if err := c.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", more, err, want)
+			t.Errorf("Validate with %q = %v, want %q (empty means no error)", more, err, want)
 		}
 	}
 }
@@ -81,7 +81,7 @@ func TestEntranceInNodeYAML(t *testing.T) {
 		}
 
 		if err := c.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", more, err, want)
+			t.Errorf("Validate with %q = %v, want %q (empty means no error)", more, err, want)
 		}
 	}
 }
@@ -93,7 +93,7 @@ func TestEntranceInSettings(t *testing.T) {
 		_, err := resource.Parse("mesh.yaml", []byte("{kind: Settings, name: mesh, issuer: 'https://a.example.com', "+
 			"sign_in_host: a.example.com, entrance: '"+name+"'}"))
 		if (err == nil) != valid {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("Settings with entrance %s: got error %v, want valid = %v", name, err, valid)
 		}
 	}
 }
@@ -121,7 +121,7 @@ func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
 
 		if got := fmt.Sprint(err); (err == nil) != (says == "") || !strings.Contains(got, says) ||
 			strings.Contains(got, secret.String()) {
-			t.Errorf("%s: %v, want %q", yaml, err, says)
+			t.Errorf("config %s: got error %v, want %q (empty means no error) without the secret", yaml, err, says)
 		}
 	}
 }
@@ -137,7 +137,7 @@ func TestAFailureToGetATokenQuotesNothing(t *testing.T) {
 	sh := func(script string) node.JoinToken { return node.JoinToken{Command: []string{"sh", "-c", script, file}} }
 	for _, from := range []node.JoinToken{{File: file}, sh("cat $0")} {
 		if got, err := from.Read(t.Context()); got != token || err != nil {
-			t.Errorf("%v: %q, %v", from, got, err)
+			t.Errorf("Read from %v = %q, %v; want the token", from, got, err)
 		}
 	}
 
@@ -149,7 +149,7 @@ func TestAFailureToGetATokenQuotesNothing(t *testing.T) {
 	} {
 		_, err := from.Read(t.Context())
 		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "cGF5") {
-			t.Errorf("%v, want %q", err, says)
+			t.Errorf("Read returned error %v, want Unavailable containing %q and no part of the token", err, says)
 		}
 	}
 }
@@ -187,27 +187,27 @@ func TestFilesFromWindows(t *testing.T) {
 		files := []proxy.CertificateFiles{{CertFile: file(cert, cert), KeyFile: file(key)}}
 		loaded, err := proxy.LoadCertificates(files, nil, nil)
 		if err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: LoadCertificates: %v", name, err)
 		}
 		chain, err := loaded.GetCertificate(&tls.ClientHelloInfo{ServerName: "a.example.com"})
 		if err != nil || len(chain.Certificate) != 2 {
-			t.Errorf("%s: want a chain of two certificates: %v", name, err)
+			t.Errorf("%s: GetCertificate gave error %v or the wrong chain, want a chain of two certificates", name, err)
 		}
 
 		store := node.Store{Endpoints: []string{"https://127.0.0.1:2379"}}
 		store.TLS.CAFile, store.TLS.CertFile, store.TLS.KeyFile = file(cert), file(cert), file(key)
 		if _, err := store.EtcdConfig("n", "127.0.0.1:1"); err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: EtcdConfig: %v", name, err)
 		}
 
 		if got, err := (node.Credential{File: file([]byte("token\r\n"))}).Read(); got != "token" {
-			t.Errorf("%s: credential %q, %v", name, got, err)
+			t.Errorf("%s: credential = %q, %v; want \"token\"", name, got, err)
 		}
 		if got, err := node.ReadConfig("f", bytes.NewReader(save([]byte("name: n\r\n")))); got.Name != "n" {
-			t.Errorf("%s: node.yaml has the name %q, %v", name, got.Name, err)
+			t.Errorf("%s: name in node.yaml = %q, error %v; want \"n\"", name, got.Name, err)
 		}
 		if got, err := profile.Parse(save([]byte(`{"roots": "r"}`))); err != nil || got.Roots != "r" {
-			t.Errorf("%s: profile: %v", name, err)
+			t.Errorf("%s: profile.Parse gave error %v or the wrong roots, want \"r\"", name, err)
 		}
 	}
 }
@@ -218,7 +218,7 @@ func TestUnitsInNodeYAML(t *testing.T) {
 		"name: n\naudit: {segment_bytes: 64MiB, max_bytes: 1GiB, keep_bytes: 100GB, keep: 90d}\n"))
 	if a := c.Audit; err != nil || a.SegmentBytes != 64<<20 || a.MaxBytes != 1<<30 || a.KeepBytes != 1e11 ||
 		time.Duration(a.Keep) != 90*24*time.Hour {
-		t.Errorf("%+v, %v", a, err)
+		t.Errorf("audit config = %+v, error %v; want 64 MiB, 1 GiB, 100 GB and 90 days", a, err)
 	}
 }
 
@@ -234,7 +234,7 @@ func TestPprofListensOnlyOnLoopback(t *testing.T) {
 			Listen: node.Listen{Pprof: address}}
 		err := c.Validate()
 		if (err == nil) != valid || err != nil && !strings.Contains(err.Error(), "expected a loopback IP address") {
-			t.Errorf("%q: got %v, want valid: %v", address, err, valid)
+			t.Errorf("Validate with listen.pprof %q = %v, want valid = %v", address, err, valid)
 		}
 	}
 }

@@ -44,12 +44,12 @@ func TestFullOutboxRefusesSignInsAndWarns(t *testing.T) {
 
 	proxy.EventuallyServes(ana)
 	if resp := proxy.TrySignIn("bob@example.com"); resp.StatusCode != http.StatusServiceUnavailable {
-		t.Errorf("a new sign-in gets %s, want 503", resp.Status)
+		t.Errorf("sign-in with a full outbox: status = %s, want 503", resp.Status)
 	}
 	if !strings.Contains(proxy.Metrics(), "iapmesh_outbox_fullness_ratio 1") {
 		t.Error("the metrics do not show a full outbox")
 	}
-	mesh.Eventually("the status warns", func() bool {
+	mesh.Eventually("the status has a warning about the outbox", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_OUTBOX
 		})
@@ -57,5 +57,5 @@ func TestFullOutboxRefusesSignInsAndWarns(t *testing.T) {
 
 	scenario.CopyOfSession(t, mesh, ana.Client(nil).Jar).SignOut(proxy)
 	proxy.Serves(ana, http.StatusUnauthorized)
-	mesh.Eventually("the leader has the sign-out", func() bool { return len(mesh.SignedIn()) == 0 })
+	mesh.Eventually("the leader has applied the sign-out", func() bool { return len(mesh.SignedIn()) == 0 })
 }

@@ -78,18 +78,19 @@ func TestNoPartRefusesWhatPreflightAccepts(t *testing.T) {
 			err = n.Assemble(t.Context())
 		}
 		if err != nil {
-			t.Errorf("%s passes Preflight, but: %v", change, err)
+			t.Errorf("%s passes Preflight, but assembling the node fails: %v", change, err)
 		}
 	}
 
 	spoil(reflect.ValueOf(&c).Elem(), "", try)
 	if accepted == 0 {
-		t.Errorf("no change was accepted: %v", c.Preflight(false))
+		t.Errorf("Preflight accepted no variation of the config, want at least one; on the original it returns %v",
+			c.Preflight(false))
 	}
 
 	c.Store = node.Store{Engine: "etcd", Endpoints: []string{"https://127.0.0.1:1"},
 		TLS: node.StoreTLS{CAFile: filepath.Join(t.TempDir(), "missing")}}
 	if err := c.Preflight(false); err == nil || !strings.Contains(err.Error(), "store.tls.ca_file") {
-		t.Errorf("without the CA of etcd: %v", err)
+		t.Errorf("Preflight with a missing etcd CA file = %v, want an error naming store.tls.ca_file", err)
 	}
 }

@@ -32,7 +32,7 @@ func TestOnlyAJoinKeyAtItsSourceIsChecked(t *testing.T) {
 		"the path of such a credential":   {node.Credential{File: copied}, true, false},
 	} {
 		if got := node.RereadJoinKey(tc.source, tc.reread); (got == key) != tc.wanted {
-			t.Errorf("%s: got %q", name, got)
+			t.Errorf("%s: RereadJoinKey = %q, want the key returned = %v", name, got, tc.wanted)
 		}
 	}
 }

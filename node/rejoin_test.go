@@ -35,7 +35,7 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	former := map[*nodetest.Region]string{told: told.NodeID(), unsent: unsent.NodeID()}
 	ana := control.SignIn("ana@example.com")
 
-	mesh.Eventually("all that it has written is stored", func() bool {
+	mesh.Eventually("the aggregator has stored the proxy's whole audit log", func() bool {
 		end := told.Node().AuditLogEnd
 		return end.GetSize() > 0 && end.Stored == end.Size
 	})
@@ -49,11 +49,12 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	scenario.OutlastLeaveAfter(mesh, 2)
 	change := mesh.Apply(mesh.Configuration() + "---\n{kind: Zone, name: later}\n")
 	if len(change.Unconfirmed) != 2 || mesh.WatchRollout(change, true) != nil {
-		t.Fatalf("a change after they have left: %v", change)
+		t.Fatalf("change after two proxies left = %v, want 2 unconfirmed nodes and a successful rollout", change)
 	}
 
 	if proof := scenario.ProveLog(t, mesh, former[told]); !proof.OK || proof.Complete {
-		t.Errorf("only its end should be unknown: %v, %v", proof.Err, proof.Losses)
+		t.Errorf("proof of the departed proxy's log: error %v, losses %v; want it valid, with only its end unknown",
+			proof.Err, proof.Losses)
 	}
 
 	// With the control node cut off, only another proxy can tell the proxy that it has left. The proxy then
@@ -63,7 +64,7 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	mesh.Heal("told")
 	told.Stop() // a restart makes it ask at once, instead of waiting for the next round
 	told.Start()
-	mesh.Eventually("it serves nobody", func() bool {
+	mesh.Eventually("the departed proxy refuses requests with status 421", func() bool {
 		return ana.Poll(told, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
 	})
 	peer.Serves(ana, http.StatusOK)
@@ -73,12 +74,13 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	told.Configure(func(c *node.Config) { c.Join.Key.File += ".deleted" })
 	told.Start()
 	if removed, ok := errors.AsType[*membership.RemovedError](told.AwaitEnd()); !ok || !removed.ByRule() {
-		t.Fatalf("without a key, it ended by %v", told.AwaitEnd())
+		t.Fatalf("without a join key, the proxy stopped with %v, want a RemovedError caused by the key's leave_after rule",
+			told.AwaitEnd())
 	}
 	told.Configure(func(c *node.Config) { c.Join.Key.File = key.File })
 	told.Start()
 	if err := told.AwaitEnd(); !node.StartsAnew(err) {
-		t.Fatalf("with a key, it ended by %v", err)
+		t.Fatalf("with a join key, the proxy stopped with %v, want an error that restarts it as a new node", err)
 	}
 
 	// Rejoin as if no aggregator had been reachable to receive the earlier log.
@@ -90,19 +92,20 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 		t.Fatal(err)
 	}
 	if scenario.ProveLog(t, mesh, former[unsent]).OK {
-		t.Error("its log verifies before its last records have arrived")
+		t.Error("the earlier log verifies before its last records have arrived, want it unverifiable")
 	}
 
 	for r, id := range former {
 		r.Start()
 		r.AwaitReady()
 		r.EventuallyServes(ana)
-		mesh.Eventually("the earlier log is deleted", func() bool {
+		mesh.Eventually("the proxy has deleted its earlier log from the spool", func() bool {
 			_, err := os.Stat(filepath.Join(r.DataDir(), "spool", "former", id))
 			return os.IsNotExist(err)
 		})
 		if proof := scenario.ProveLog(t, mesh, id); r.NodeID() == id || !proof.Complete {
-			t.Errorf("%s was %s, and is %s: %v, %v", r.Name, id, r.NodeID(), proof.Err, proof.OpenEnds)
+			t.Errorf("%s: former ID %s, current ID %s, proof error %v, open ends %v; want a new ID and a complete earlier log",
+				r.Name, id, r.NodeID(), proof.Err, proof.OpenEnds)
 		}
 	}
 
@@ -110,7 +113,7 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	if !slices.ContainsFunc(records, func(r *iapmeshv1.QueryResponse) bool {
 		return scenario.Decode(t, r).Decision == audit.Allow
 	}) {
-		t.Error("the aggregator lacks what it decided while it was cut off")
+		t.Error("the aggregator lacks the decision that the proxy recorded while it was cut off")
 	}
 }
 
@@ -143,11 +146,12 @@ func TestASiteJoinsAnewAtTheEntranceWithItsAuditLog(t *testing.T) {
 
 	plant.Start()
 	plant.AwaitReady()
-	mesh.Eventually("the earlier log is deleted", func() bool {
+	mesh.Eventually("the proxy has deleted its earlier log from the spool", func() bool {
 		_, err := os.Stat(filepath.Join(plant.DataDir(), "spool", "former", former))
 		return os.IsNotExist(err)
 	})
 	if proof := scenario.ProveLog(t, mesh, former); plant.NodeID() == former || !proof.Complete {
-		t.Errorf("it was %s, and is %s: %v, %v", former, plant.NodeID(), proof.Err, proof.OpenEnds)
+		t.Errorf("former ID %s, current ID %s, proof error %v, open ends %v; want a new ID and a complete earlier log",
+			former, plant.NodeID(), proof.Err, proof.OpenEnds)
 	}
 }

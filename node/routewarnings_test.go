@@ -29,11 +29,11 @@ func TestAFullReportHidesNoFailingUpstream(t *testing.T) {
 	node.DescribeUpstreams(r, failing)
 	if len(r.FailingUpstreams) != 16 || r.FailingUpstreams[1].Route != "r99" || len(r.Warnings) != 1 ||
 		!strings.Contains(r.Warnings[0].Text, "routes r15, r16, r17 and 81 more are not responding either") {
-		t.Fatal(r)
+		t.Fatalf("report = %v, want 16 failing upstreams with r99 second, and one warning for the other routes", r)
 	}
 
 	if got := r.FailingUpstreams[0].Code; got != diag.WarnUpstreamDown {
-		t.Errorf("a failing upstream has the code %q", got)
+		t.Errorf("code of the failing upstream = %q, want WarnUpstreamDown", got)
 	}
 	if got := diag.Route.Names(r.Warnings[0].Objects); len(got) != 84 {
 		t.Errorf("the warning lists %d routes, want all 84 that do not fit", len(got))
@@ -47,6 +47,6 @@ func TestAnAggregatorThatHasLeftDoesNotFail(t *testing.T) {
 		"left": {State: keyring.NodeLeft, Roles: roles}, "down": {State: keyring.NodeExpired, Roles: roles}}}}}
 	got := node.StillAggregators(v, []ship.FailingAggregator{{Name: "left"}, {Name: "down"}, {Name: "unknown"}})
 	if len(got) != 1 || got[0].Name != "down" {
-		t.Error(got)
+		t.Errorf("StillAggregators = %v, want only the aggregator named down", got)
 	}
 }

@@ -91,19 +91,19 @@ func TestSelfCheckFindsWhatBlocksARestart(t *testing.T) {
 		undo := tc.spoil()
 		check.Round(t.Context())
 		if got := check.Warnings(); len(got) > 0 {
-			t.Errorf("%s: a single round gives %v", tc.name, got)
+			t.Errorf("%s: warnings after one round = %v, want none until the second round", tc.name, got)
 		}
 
 		check.Round(t.Context())
 		got := check.Warnings()
 		if len(got) != 1 || !strings.Contains(got[0].Text, tc.want) || strings.Contains(got[0].Text, secret) {
-			t.Errorf("%s: got %v, want %q", tc.name, got, tc.want)
+			t.Errorf("%s: warnings = %v, want one that contains %q and not the secret", tc.name, got, tc.want)
 		}
 
 		undo()
 		check.Round(t.Context())
 		if got := check.Warnings(); len(got) > 0 {
-			t.Errorf("%s: after the repair: %v", tc.name, got)
+			t.Errorf("%s: warnings after the repair = %v, want none", tc.name, got)
 		}
 	}
 }
@@ -122,7 +122,7 @@ func TestHangingSelfCheckBlocksNothing(t *testing.T) {
 
 	<-hanging
 	if got := check.Warnings(); len(got) > 0 {
-		t.Errorf("got %v", got)
+		t.Errorf("warnings while the self-check hangs = %v, want none", got)
 	}
 	stop()
 	must.Do(t, <-ended)

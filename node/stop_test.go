@@ -88,13 +88,14 @@ func TestEveryWayToStopHasTheDeadline(t *testing.T) {
 				})
 
 				if took := time.Since(began); took != c.within {
-					t.Errorf("it took %s, want %s", took, c.within)
+					t.Errorf("shutdown took %s, want %s", took, c.within)
 				}
 				if !errors.Is(err, errAbandoned) || !strings.Contains(err.Error(), c.says) || StartsAnew(err) {
-					t.Errorf("%v; want an error that ends the process and says %q", err, c.says)
+					t.Errorf("withDeadline returned %v, want an error that ends the process and contains %q", err, c.says)
 				}
 				if !portClosed.Load() || foundationRuns.Load() {
-					t.Errorf("the port is closed: %v; the stage below still runs: %v", portClosed.Load(), foundationRuns.Load())
+					t.Errorf("after the shutdown, port closed = %v and lower stage running = %v; want true and false",
+						portClosed.Load(), foundationRuns.Load())
 				}
 			})
 		})
@@ -111,7 +112,7 @@ func TestSupervisorsWaitLongerThanTheDeadline(t *testing.T) {
 	} {
 		text, err := os.ReadFile("../deploy/" + file)
 		if err != nil || !strings.Contains(string(text), want) {
-			t.Errorf("deploy/%s does not say %q (%v)", file, want, err)
+			t.Errorf("deploy/%s does not contain %q (read error: %v)", file, want, err)
 		}
 	}
 }

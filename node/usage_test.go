@@ -24,14 +24,15 @@ func TestALargeAnswerOfUsageSaysFromWhenItIsComplete(t *testing.T) {
 	server := node.UsageServer(all, oldest, oldest.AddDate(1, 0, 0), 0)
 	resp, err := server.ListLastOpened(t.Context(), &iapmeshv1.ListLastOpenedRequest{Route: "echo"})
 	if err != nil || len(resp.Opened) == 0 || proto.Size(resp) > 3<<20 {
-		t.Fatalf("%d bytes, %v", proto.Size(resp), err)
+		t.Fatalf("ListLastOpened returned %d bytes, error %v; want a non-empty response of at most 3 MiB",
+			proto.Size(resp), err)
 	}
 	if want := oldest.Add(time.Duration(4999-len(resp.Opened)) * time.Hour); !resp.Since.AsTime().Equal(want) {
-		t.Errorf("complete since %v, want %v: the newest that was left out", resp.Since.AsTime(), want)
+		t.Errorf("Since = %v, want %v, the time of the newest omitted entry", resp.Since.AsTime(), want)
 	}
 
 	if _, err := server.ListLastOpened(t.Context(), &iapmeshv1.ListLastOpenedRequest{}); !fault.Is(err, fault.Invalid) {
-		t.Errorf("for all users and routes: %v", err)
+		t.Errorf("ListLastOpened without a user or route: got error %v, want Invalid", err)
 	}
 }
 
@@ -41,6 +42,6 @@ func TestUsageIsNotCompleteBeyondTheRetention(t *testing.T) {
 	resp, err := node.UsageServer(nil, now.AddDate(0, 0, -40), now, 7*24*time.Hour).ListLastOpened(t.Context(),
 		&iapmeshv1.ListLastOpenedRequest{Route: "echo"})
 	if err != nil || !resp.Since.AsTime().Equal(now.AddDate(0, 0, -7)) {
-		t.Errorf("%v, %v", resp, err)
+		t.Errorf("ListLastOpened = %v, %v; want Since to be 7 days ago, the retention period", resp, err)
 	}
 }

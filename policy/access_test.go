@@ -86,7 +86,7 @@ func TestAccessSaysOnWhatItDepends(t *testing.T) {
 
 			got := compile(t, wiki(t, tc.allow, tc.deny, tc.cedar)).Access(r, anyRequest)
 			if text := accessText(got); text != tc.want {
-				t.Errorf("got  %s\nwant %s", text, tc.want)
+				t.Errorf("Access:\ngot  %s\nwant %s", text, tc.want)
 			}
 		})
 	}
@@ -97,7 +97,7 @@ func TestAccessLooksOnlyAtRequestsThatReachTheRoute(t *testing.T) {
 	s := compile(t, wiki(t, `[{groups: [okta/eng], paths: [/elsewhere/]}]`, `[]`, ""))
 	here := func(r *policy.Request) bool { return strings.HasPrefix(r.Path, "/api") }
 	if got := s.Access(anaReads(), here); len(got.Allow) != 0 {
-		t.Errorf("allowed: %+v", got)
+		t.Errorf("Access = %+v, want no allow terms", got)
 	}
 }
 
@@ -115,7 +115,7 @@ func TestUsersWithTheSameAccess(t *testing.T) {
 		"one whose address a policy names": emails.SameAccess("wiki", &ana) != emails.SameAccess("wiki", &bob),
 	} {
 		if !same {
-			t.Error(name)
+			t.Errorf("%s: SameAccess keys compare wrongly; want them equal only for users with the same access", name)
 		}
 	}
 }

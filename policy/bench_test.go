@@ -44,7 +44,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 	s := compile(b, thousandByFive(b))
 	r := anaReads(func(r *policy.Request) { r.Route = "route500" })
 	if d := s.Decide(r); !d.Allow {
-		b.Fatalf("got %+v", d)
+		b.Fatalf("Decide = %+v, want it allowed", d)
 	}
 
 	b.Run("indexed", func(b *testing.B) {
@@ -62,7 +62,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 		began := cpuTime(b)
 		for b.Loop() {
 			if d := s.Decide(refused); d.Allow {
-				b.Fatal("allowed")
+				b.Fatal("the request was allowed, want it denied")
 			}
 			s.Nearest(refused)
 		}
@@ -78,7 +78,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 		began := cpuTime(b)
 		for b.Loop() {
 			if id, _ := s.Nearest(anaReads()); id == "" {
-				b.Fatal("none")
+				b.Fatal("Nearest found no rule")
 			}
 		}
 		b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")

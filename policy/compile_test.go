@@ -168,14 +168,14 @@ func TestCompileRefuses(t *testing.T) {
 
 			_, err := policy.Compile(src)
 			if err == nil {
-				t.Fatal("compiles")
+				t.Fatal("Compile succeeded, want an error")
 			}
 			if !fault.Is(err, fault.Invalid) {
-				t.Errorf("kind %v", fault.KindOf(err))
+				t.Errorf("error kind = %v, want Invalid", fault.KindOf(err))
 			}
 			for _, want := range tc.want {
 				if !strings.Contains(err.Error(), want) {
-					t.Errorf("%q is not in: %v", want, err)
+					t.Errorf("want the error to contain %q, got: %v", want, err)
 				}
 			}
 		})
@@ -188,13 +188,13 @@ func TestCompileNamesAllProblemsAtOnceAndEachOnce(t *testing.T) {
 		`@id("a") permit (principal, action in Action::"http", resource) when { context.session.keyringAg > duration("1h") };`)
 	_, err := policy.Compile(src)
 	if err == nil {
-		t.Fatal("compiles")
+		t.Fatal("Compile succeeded, want an error")
 	}
 
 	for _, want := range []string{`"fr" is not an address`, "must say who", `method "GTE"`, "globs, queries",
 		"`keyringAg`"} {
 		if n := strings.Count(err.Error(), want); n != 1 {
-			t.Errorf("%q is there %d times in:\n%v", want, n, err)
+			t.Errorf("%q appears %d times in the error, want once:\n%v", want, n, err)
 		}
 	}
 }
@@ -234,7 +234,7 @@ func TestDigestIsOfContent(t *testing.T) {
 		src := base()
 		tc.edit(&src)
 		if got := compile(t, src).Digest(); (got == want) != tc.same {
-			t.Errorf("%s: same digest is %v", name, got == want)
+			t.Errorf("after changing %s: digest unchanged = %v, want %v", name, got == want, tc.same)
 		}
 	}
 }
@@ -278,7 +278,7 @@ func TestSchedules(t *testing.T) {
 		src.Schedules = []policy.Schedule{tc.schedule}
 		src.Routes[0].Allow = items(t, `[{anyone: true, hours: office}]`)
 		if got := compile(t, src).Decide(anaReads(at(now))); got.Allow != tc.want {
-			t.Errorf("%s: got %+v", name, got)
+			t.Errorf("%s: Decide = %+v, want Allow = %v", name, got, tc.want)
 		}
 	}
 }
@@ -303,7 +303,7 @@ func FuzzCompileCedar(f *testing.F) {
 		s, err := policy.Compile(src)
 		if err != nil {
 			if !fault.Is(err, fault.Invalid) {
-				t.Fatalf("kind %v: %v", fault.KindOf(err), err)
+				t.Fatalf("Compile: got an error of kind %v (%v), want Invalid", fault.KindOf(err), err)
 			}
 			return
 		}
@@ -312,7 +312,7 @@ func FuzzCompileCedar(f *testing.F) {
 			d := s.Decide(r)
 			if strings.HasPrefix(d.Reason, "refused") || d.Reason == "policy error" || d.Allow &&
 				len(d.Policies) == 0 {
-				t.Fatalf("%q: %+v", text, d)
+				t.Fatalf("policy %q: Decide = %+v, want no refusal, no policy error, and a policy for every allow", text, d)
 			}
 		}
 	})

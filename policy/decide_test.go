@@ -207,7 +207,7 @@ func TestShortForm(t *testing.T) {
 
 			got := compile(t, wiki(t, tc.allow, deny, "")).Decide(r)
 			if got.Allow != tc.want || len(got.Errors) > 0 || strings.HasPrefix(got.Reason, "refused") {
-				t.Errorf("got %+v, want allow %v", got, tc.want)
+				t.Errorf("Decide = %+v, want Allow = %v without errors or a refusal", got, tc.want)
 			}
 		})
 	}
@@ -248,16 +248,16 @@ func TestReasons(t *testing.T) {
 			got := s.Decide(anaReads(tc.edit))
 			for _, e := range got.Errors {
 				if !strings.Contains(e, "overflow") {
-					t.Errorf("error %q, want %q", e, overflow)
+					t.Errorf("decision error = %q, want it to contain %q", e, overflow)
 				}
 			}
 			if name == "a forbid that errs" && len(got.Errors) != 1 {
-				t.Errorf("errors %q, want one", got.Errors)
+				t.Errorf("decision errors = %q, want one", got.Errors)
 			}
 
 			got.Errors = nil
 			if d := cmp.Diff(tc.want, got); d != "" {
-				t.Error(d)
+				t.Errorf("decision differs (-want +got):\n%s", d)
 			}
 		})
 	}
@@ -269,7 +269,7 @@ func TestAForbidThatErrsOverridesAPermit(t *testing.T) {
 		`@id("overflow") forbid (principal, action, resource) when { resource.sensitivity * 9223372036854775807 > 0 };`))
 	got := s.Decide(anaReads())
 	if got.Allow || !cmp.Equal(got.Policies, []string{"overflow"}) || len(got.Errors) != 1 {
-		t.Errorf("got %+v", got)
+		t.Errorf("Decide = %+v, want a denial by the policy overflow with one error", got)
 	}
 }
 
@@ -299,18 +299,18 @@ func TestIncompleteRequestsAreRefused(t *testing.T) {
 	} {
 		got := s.Decide(anaReads(edit))
 		if got.Allow || !strings.HasPrefix(got.Reason, "refused: ") {
-			t.Errorf("%s: got %+v", name, got)
+			t.Errorf("%s: Decide = %+v, want a refusal", name, got)
 		}
 	}
 
 	if got := (*policy.Set)(nil).Decide(anaReads()); got.Allow {
-		t.Errorf("no set: got %+v", got)
+		t.Errorf("Decide on a nil Set = %+v, want a denial", got)
 	}
 	if got := s.Decide(nil); got.Allow {
-		t.Errorf("no request: got %+v", got)
+		t.Errorf("Decide of a nil request = %+v, want a denial", got)
 	}
 	if got := s.Decide(anaReads()); !got.Allow {
-		t.Errorf("a complete request: got %+v", got)
+		t.Errorf("Decide of a complete request = %+v, want it allowed", got)
 	}
 }
 
@@ -323,7 +323,7 @@ func TestDecideIsSafeForConcurrentUse(t *testing.T) {
 		wg.Go(func() {
 			for range 200 {
 				if d := s.Decide(anaReads()); !d.Allow {
-					t.Errorf("got %+v", d)
+					t.Errorf("Decide = %+v, want it allowed", d)
 					return
 				}
 			}
@@ -335,7 +335,7 @@ func TestDecideIsSafeForConcurrentUse(t *testing.T) {
 // Both rules are decided without Cedar, which allocates.
 func TestAuthenticatedRuleCostsNoMoreThanGroupRule(t *testing.T) {
 	if tier.Race {
-		t.Skip("the race detector empties pools at random")
+		t.Skip("the race detector empties sync.Pools at random, which changes the allocation count")
 	}
 	allocations := func(allow string) float64 {
 		s, r := compile(t, wiki(t, allow, `[]`, "")), anaReads()

@@ -38,7 +38,7 @@ func TestRulesDemandAClassAndADevice(t *testing.T) {
 			set, r := compile(t, wiki(t, tc.allow, `[]`, "")), anaReads(tc.edits...)
 			d := set.Decide(r)
 			if _, missing := set.Nearest(r); d.Allow != (tc.want == "") || missing != tc.want {
-				t.Errorf("%s; it lacks %q, want %q", d.Reason, missing, tc.want)
+				t.Errorf("decision %q: missing conditions = %q, want %q", d.Reason, missing, tc.want)
 			}
 		})
 	}
@@ -57,7 +57,7 @@ func TestExplainNamesTheTopicsClassAndDevice(t *testing.T) {
 		{Text: "on a device of laptops", About: []policy.Topic{policy.AboutDevice}},
 	}
 	if diff := cmp.Diff(want, got.Checks[0].Conditions[1:]); diff != "" {
-		t.Error(diff)
+		t.Errorf("conditions differ (-want +got):\n%s", diff)
 	}
 }
 
@@ -80,7 +80,7 @@ func TestCasesHaveEachClassAndDevice(t *testing.T) {
 		}
 		slices.Sort(got)
 		if text := strings.Join(slices.Compact(got), " "); text != tc.want {
-			t.Errorf("%s: %s, want %s", name, text, tc.want)
+			t.Errorf("%s: ACR and device of the cases = %s, want %s", name, text, tc.want)
 		}
 	}
 }
@@ -106,7 +106,7 @@ func TestPolicyTestsWithAClassAndADevice(t *testing.T) {
 	} {
 		got := set.RunTests(parseTests(t, "users: {ana: {groups: [okta/eng]}}\n"+text))[0]
 		if got.Pass != (want == "") || !strings.Contains(got.Problem, want) {
-			t.Errorf("%s: %q, want %q", text, got.Problem, want)
+			t.Errorf("%s: problem = %q, want %q", text, got.Problem, want)
 		}
 	}
 }
@@ -123,7 +123,7 @@ func TestDemands(t *testing.T) {
 		"other": {}, "unknown": {},
 	} {
 		if diff := cmp.Diff(want, set.Demands(route)); diff != "" {
-			t.Errorf("%s: %s", route, diff)
+			t.Errorf("Demands(%s) differs (-want +got):\n%s", route, diff)
 		}
 	}
 }

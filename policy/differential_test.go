@@ -226,8 +226,8 @@ func TestDecideAgreesWithCedar(t *testing.T) {
 			got := s.Decide(r)
 			if got.Allow != allow || !slices.Equal(got.Policies, ids) ||
 				(len(failed) > 0) != strings.HasPrefix(got.Reason, "policy error in") {
-				t.Fatalf("%s\n%+v\ngot %+v\nwant %v by %v, failed %v\n%s", text.String(), r, got, allow, ids, failed,
-					cmp.Diff(ids, got.Policies))
+				t.Fatalf("Decide disagrees with Cedar for the policies\n%s\nand the request %+v\ngot %+v\nwant Allow = %v by %v, with errors in %v\n%s",
+					text.String(), r, got, allow, ids, failed, cmp.Diff(ids, got.Policies))
 			}
 		}
 	})
@@ -238,7 +238,7 @@ func TestTheConditionsOfTheComparisonAreLegal(t *testing.T) {
 	for _, c := range conditions {
 		if _, err := policy.Compile(wiki(t, `[]`, `[]`,
 			`@id("a") permit (principal, action in Action::"http", resource) when { `+c+` };`)); err != nil {
-			t.Errorf("%s: %v", c, err)
+			t.Errorf("Compile of the condition %s: %v", c, err)
 		}
 	}
 }

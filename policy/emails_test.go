@@ -32,25 +32,26 @@ func TestALongListOfAddressesDecides(t *testing.T) {
 		for _, at := range []string{"/api/x", "/API/x"} { // the rule's second form, for other path spellings, must have the list too
 			r := anaReads(email(address), path(at))
 			if denies.Decide(r).Allow == listed || at == "/api/x" && allows.Decide(r).Allow != listed {
-				t.Errorf("%s at %s: the allow says %+v, the deny %+v", address, at, allows.Decide(r), denies.Decide(r))
+				t.Errorf("%s at %s: allow rule decided %+v, deny rule decided %+v; want both to treat the address as listed: %v",
+					address, at, allows.Decide(r), denies.Decide(r), listed)
 			}
 		}
 	}
 
 	if nobody := anaReads(email("")); allows.Decide(nobody).Allow || denies.Decide(nobody).Allow {
-		t.Error("a user without an address is allowed")
+		t.Error("a user without an email address was allowed, want a denial under both rules")
 	}
 
 	if _, missing := allows.Nearest(anaReads()); !strings.HasSuffix(missing, "last4@example.com or 9995 others") {
-		t.Errorf("missing: %.200s", missing)
+		t.Errorf("missing condition = %.200s, want it to end with five addresses \"or 9995 others\"", missing)
 	}
 	if p, _ := allows.Policy("wiki#0"); !strings.Contains(p.Cedar, `9998@example.com", "first.last9999@example.com"]`) {
-		t.Errorf("the text does not have the list in its order: %.200s", p.Cedar)
+		t.Errorf("generated Cedar = %.200s, want the addresses in their original order", p.Cedar)
 	}
 
 	_, err := policy.Compile(ofItems([]policy.Item{{Emails: staff(20_001)}}, nil))
 	if err == nil || !strings.Contains(err.Error(), "the limit is 20000): split") {
-		t.Errorf("too many: %v", err)
+		t.Errorf("Compile with 20,001 addresses: got error %v, want one that names the limit of 20000", err)
 	}
 }
 
@@ -67,7 +68,7 @@ func TestARefusalDoesNotCopyTheList(t *testing.T) {
 	runtime.ReadMemStats(&after)
 
 	if used := after.TotalAlloc - before.TotalAlloc; used > 80_000 {
-		t.Errorf("it took %d bytes: as much as a pointer for each address", used)
+		t.Errorf("a denial allocated %d bytes, want at most 80000 (less than a pointer per address)", used)
 	}
 }
 
@@ -82,14 +83,14 @@ func TestUsersOfOneListHaveTheSameAccess(t *testing.T) {
 
 	all := staff(4)
 	if key(all[1], "") != key(all[2], "") {
-		t.Error("two users of the same list differ")
+		t.Error("two users on the same list have different SameAccess keys, want equal keys")
 	}
 
 	seen := map[string]bool{}
 	for _, k := range []string{key(all[0], ""), key(all[1], ""), key(all[3], ""), key("", ""), key("a@b@c", ""),
 		key("", all[0]), key("", all[1])} {
 		if seen[k] {
-			t.Errorf("case %d is like an earlier one", len(seen))
+			t.Errorf("case %d has the same SameAccess key as an earlier case, want a distinct key", len(seen))
 		}
 		seen[k] = true
 	}

@@ -22,7 +22,7 @@ func TestExplainNamesTheClauseThatFailed(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got.Decision.Reason != "default deny" {
-		t.Errorf("decision %+v", got.Decision)
+		t.Errorf("decision = %+v, want the default deny", got.Decision)
 	}
 
 	failed := map[string][]string{}
@@ -32,7 +32,7 @@ func TestExplainNamesTheClauseThatFailed(t *testing.T) {
 		failed[c.Policy.ID] = c.Failed
 	}
 	if d := cmp.Diff([]string{"wiki#1", "overflow", "wiki#0", "wiki!0"}, order); d != "" {
-		t.Error(d)
+		t.Errorf("order of the checks differs (-want +got):\n%s", d)
 	}
 
 	want := map[string][]string{
@@ -41,11 +41,11 @@ func TestExplainNamesTheClauseThatFailed(t *testing.T) {
 		"wiki!0": {"with an e-mail address at evil.com"},
 	}
 	if len(failed["overflow"]) != 1 {
-		t.Errorf("overflow: %q", failed["overflow"])
+		t.Errorf("failed conditions of the policy overflow = %q, want one", failed["overflow"])
 	}
 	delete(failed, "overflow")
 	if d := cmp.Diff(want, failed); d != "" {
-		t.Error(d)
+		t.Errorf("failed conditions differ (-want +got):\n%s", d)
 	}
 }
 
@@ -66,7 +66,7 @@ func TestExplainAgreesWithDecide(t *testing.T) {
 			}
 		}
 		if d := cmp.Diff(got.Decision.Policies, applied); d != "" {
-			t.Errorf("%s %s: %s", req.Method, req.Path, d)
+			t.Errorf("%s %s: deciding policies differ (-Decide +Explain):\n%s", req.Method, req.Path, d)
 		}
 	}
 }
@@ -121,10 +121,10 @@ func TestNearestIsTheAllowThatLacksTheLeast(t *testing.T) {
 			})
 
 			if d := s.Decide(r); d.Allow {
-				t.Fatalf("allowed: %+v", d)
+				t.Fatalf("Decide = %+v, want a denial", d)
 			}
 			if id, missing := s.Nearest(r); id != tc.id || missing != tc.missing {
-				t.Errorf("%s would %q, want %s, %q", id, missing, tc.id, tc.missing)
+				t.Errorf("Nearest = %s, missing %q; want %s, missing %q", id, missing, tc.id, tc.missing)
 			}
 		})
 	}

@@ -21,7 +21,7 @@ func TestWalkBeyondItsBudgetIsNotProven(t *testing.T) {
 		w := explore(question{base: first, sides: []*Slice{set.Slice(&first)}, budget: budget},
 			func(*Request) bool { return true })
 		if got := w.notProven(); got != want {
-			t.Errorf("with a budget of %d: %q, want %q", budget, got, want)
+			t.Errorf("notProven with a budget of %d = %q, want %q", budget, got, want)
 		}
 	}
 }
@@ -49,7 +49,8 @@ func TestWalkStepsGrowLinearlyWithTheRules(t *testing.T) {
 		w := explore(question{base: first, sides: []*Slice{set.Slice(&first)}, budget: rules * maxStepsPerRule},
 			func(*Request) bool { return true })
 		if why := w.notProven(); why != "" {
-			t.Errorf("%s: after %d steps: %s", name, w.steps, why)
+			t.Errorf("%s: the exploration gave up after %d steps (%s), want it to finish within the budget",
+				name, w.steps, why)
 		}
 	}
 }

@@ -61,7 +61,7 @@ func TestExposureMissesNoRequestThatAChangeAllowsWithoutASignIn(t *testing.T) {
 				}
 				gains++
 				if len(permits)+len(forbids) == 0 {
-					t.Fatalf("%s %s is now allowed in silence by\n%v", method, path, rules)
+					t.Fatalf("%s %s is newly allowed, but Exposure reports no change; policies:\n%v", method, path, rules)
 				}
 			}
 		}
@@ -69,6 +69,6 @@ func TestExposureMissesNoRequestThatAChangeAllowsWithoutASignIn(t *testing.T) {
 	}
 
 	if gains < 50 {
-		t.Errorf("only %d requests were newly allowed", gains)
+		t.Errorf("only %d requests were newly allowed, want at least 50 for a meaningful test", gains)
 	}
 }

@@ -22,7 +22,7 @@ func agree(t *testing.T, s *policy.Set, r *policy.Request, want bool) {
 	t.Helper()
 	got, err := s.Explain(r)
 	if err != nil || got.Decision.Allow != want {
-		t.Fatalf("%+v, %v: want allow %t", got.Decision, err, want)
+		t.Fatalf("Explain decided %+v, error %v; want Allow = %t", got.Decision, err, want)
 	}
 
 	applies := func(forbid bool) bool {
@@ -30,11 +30,11 @@ func agree(t *testing.T, s *policy.Set, r *policy.Request, want bool) {
 			func(c policy.Check) bool { return c.Applies && c.Policy.Forbid == forbid })
 	}
 	if explained := applies(false) && !applies(true); explained != want {
-		t.Errorf("the explanation says otherwise: %+v", got.Checks)
+		t.Errorf("the checks from Explain = %+v, want them to imply Allow = %t", got.Checks, want)
 	}
 
 	if access := s.Access(r, anyRequest); access.Always() != want || !want && len(access.Allow) > 0 {
-		t.Errorf("access: %+v", access)
+		t.Errorf("Access = %+v, want it to agree with Allow = %t", access, want)
 	}
 }
 
@@ -81,17 +81,17 @@ func TestThePartsOfAGroupCountForADeny(t *testing.T) {
 			agree(t, s, r, want)
 
 			if s.Names("okta/"+group) == want {
-				t.Errorf("a session keeps the group: %t", want)
+				t.Errorf("Names(group) = %t, want the opposite: a session must keep exactly the groups that are denied", want)
 			}
 			if same := s.SameAccess(r.Route, &r.Principal) ==
 				s.SameAccess(r.Route, &anaReads(inGroups()).Principal); same != want {
-				t.Errorf("same access as without groups: %t", same)
+				t.Errorf("same access as a user without groups = %t, want %t", same, want)
 			}
 			if told := s.Matched(r.Route, r.Principal.Groups); told != nil {
-				t.Errorf("the application learns %q", told)
+				t.Errorf("Matched = %q, want no group passed to the application", told)
 			}
 			if d := s.Decide(r); !want && !strings.Contains(d.Reason, "may be a list with okta/") {
-				t.Errorf("reason: %s", d.Reason)
+				t.Errorf("denial reason = %q, want it to say that the group may be a list", d.Reason)
 			}
 		})
 	}
@@ -135,13 +135,13 @@ func TestGroupsOfSomeProvidersMatchInAnyLetterCase(t *testing.T) {
 	agree(t, s, anaReads(inGroups("Acme-Corp", "Acme-Corp/temps")), false)
 
 	if told := s.Matched(member.Route, member.Principal.Groups); !slices.Equal(told, []string{"okta/Acme-Corp"}) {
-		t.Errorf("the application learns %q, want the provider's spelling", told)
+		t.Errorf("Matched = %q, want the provider's spelling okta/Acme-Corp", told)
 	}
 	if !s.Names("okta/Acme-Corp") || exact.Names("okta/Acme-Corp") || s.Digest() == exact.Digest() {
-		t.Error("the two sets take the group alike")
+		t.Error("want only the case-insensitive set to name okta/Acme-Corp, and the two digests to differ")
 	}
 	if groups := member.Principal.Groups; !s.InGroup(groups, "okta/ACME-CORP") || exact.InGroup(groups, "okta/ACME-CORP") {
-		t.Error("InGroup does not go by the provider")
+		t.Error("InGroup with another letter case must match only in the case-insensitive set")
 	}
 }
 
@@ -152,7 +152,7 @@ func FuzzListsOfGroups(f *testing.F) {
 	f.Add(`["\u00a0`, "/ ")
 	f.Fuzz(func(t *testing.T, before, after string) {
 		if group := before + ",contractors;" + after; s.Decide(anaReads(inGroups(group))).Allow {
-			t.Errorf("%q passes", group)
+			t.Errorf("the group %q is allowed, want it denied as a list that contains contractors", group)
 		}
 	})
 }

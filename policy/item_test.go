@@ -27,7 +27,7 @@ func TestItemDecodes(t *testing.T) {
 	}
 	got := items(t, "- "+fullItem)[0]
 	if d := cmp.Diff(want, got, cmpopts.IgnoreFields(policy.Item{}, "Line")); d != "" {
-		t.Error(d)
+		t.Errorf("decoded item differs (-want +got):\n%s", d)
 	}
 }
 
@@ -35,7 +35,7 @@ func TestItemsLineIsTheDocuments(t *testing.T) {
 	t.Parallel()
 	got := items(t, "- groups: [okta/eng]\n  methods: read\n- {anyone: true}\n-\n  paths: [/admin/]\n")
 	if lines := []int{got[0].Line, got[1].Line, got[2].Line}; !cmp.Equal(lines, []int{1, 3, 5}) {
-		t.Errorf("lines %v", lines)
+		t.Errorf("item lines = %v, want [1 3 5]", lines)
 	}
 }
 
@@ -53,15 +53,15 @@ func TestItemSurvivesItsEncodings(t *testing.T) {
 
 		var got policy.Item
 		if err := json.Unmarshal(asJSON, &got); err != nil {
-			t.Errorf("%s: %v", asJSON, err)
+			t.Errorf("Unmarshal(%s): %v", asJSON, err)
 		}
 		if d := cmp.Diff(want, got); d != "" {
-			t.Errorf("JSON: %s", d)
+			t.Errorf("the item changed in the JSON round trip (-want +got):\n%s", d)
 		}
 
 		asYAML := items(t, "["+string(asJSON)+"]")[0]
 		if d := cmp.Diff(want, asYAML, cmpopts.IgnoreFields(policy.Item{}, "Line")); d != "" {
-			t.Errorf("JSON read as YAML: %s\n%s", asJSON, d)
+			t.Errorf("the item changed when its JSON %s was read as YAML (-want +got):\n%s", asJSON, d)
 		}
 	}
 }
@@ -92,7 +92,7 @@ func TestItemDecodesStrictly(t *testing.T) {
 		"all at once":              {"- {groups: [], pathes: [/x/]}", "specify at least one value\nitems:1:16: "},
 	} {
 		if _, err := parseItems(tc.text); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.want) {
-			t.Errorf("%s: %v, want %q", name, err, tc.want)
+			t.Errorf("%s: got error %v, want an Invalid error with %q", name, err, tc.want)
 		}
 	}
 }
@@ -131,10 +131,10 @@ func survives(t *testing.T, it policy.Item) {
 
 	var again policy.Item
 	if err := json.Unmarshal(b, &again); err != nil {
-		t.Fatalf("%s: %v", b, err)
+		t.Fatalf("Unmarshal(%s): %v", b, err)
 	}
 	if d := cmp.Diff(it, again, cmpopts.EquateEmpty()); d != "" { // Compile refuses empty lists
-		t.Fatal(d)
+		t.Fatalf("the item changed in the JSON round trip (-before +after):\n%s", d)
 	}
 
 	s, err := policy.Compile(policy.Source{Routes: []policy.Route{{Name: "wiki", Allow: []policy.Item{it}},

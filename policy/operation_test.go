@@ -25,7 +25,7 @@ func TestCedarReadsToolAndAccount(t *testing.T) {
 	} {
 		for _, r := range requests {
 			if got := set.Decide(r).Reason; got != want {
-				t.Errorf("%+v: %s, want %s", r.Operation, got, want)
+				t.Errorf("operation %+v: reason = %q, want %q", r.Operation, got, want)
 			}
 		}
 	}
@@ -53,12 +53,14 @@ func TestToolsAndAccountsInRules(t *testing.T) {
 			"search2": false, "Search": false, "get": false, "forget_x": false, "*": false, "resources/read": false} {
 			r := anaReads(with(name))
 			if a, d := allow.Decide(r), deny.Decide(r); a.Allow != listed || d.Allow == listed {
-				t.Errorf("%s %q: in an allow: %s; in a deny: %s", key, name, a.Reason, d.Reason)
+				t.Errorf("%s %q: the allow rule gives %q and the deny rule %q; want both to treat it as listed: %v",
+					key, name, a.Reason, d.Reason, listed)
 			}
 		}
 
 		if a, d := allow.Decide(anaReads()), deny.Decide(anaReads()); !a.Allow || !d.Allow {
-			t.Errorf("without %s: in an allow: %s; in a deny: %s", key, a.Reason, d.Reason)
+			t.Errorf("request without %s: the allow rule gives %q and the deny rule %q; want it allowed by both",
+				key, a.Reason, d.Reason)
 		}
 
 		all := compile(t, gateway(t, "[{anyone: true}]", "[{"+key+": '*'}]", ""))
@@ -76,7 +78,7 @@ func TestMisspeltToolsAreRefused(t *testing.T) {
 		src := gateway(t, "", "", "")
 		src.Routes[0].Deny = []policy.Item{{Tools: []string{name}}}
 		if _, err := policy.Compile(src); err == nil || !strings.Contains(err.Error(), "deny[0]") {
-			t.Errorf("%q: %v", name, err)
+			t.Errorf("tool %q: got error %v, want one about deny[0]", name, err)
 		}
 	}
 }
@@ -96,12 +98,13 @@ func TestAPermitWithToolsOpensNoOtherRoute(t *testing.T) {
 	} {
 		set := compile(t, src)
 		if d := set.Decide(anaReads()); !d.Allow {
-			t.Errorf("%s: the route with tools: %s", name, d.Reason)
+			t.Errorf("%s: the route with tools is denied (%s), want it allowed", name, d.Reason)
 		}
 
 		id, _ := set.Nearest(anaReads(atOther))
 		if d := set.Decide(anaReads(atOther)); d.Allow || id != "" || len(set.Terms("other")) > 0 {
-			t.Errorf("%s: the other route: %s, nearest %q, terms %v", name, d.Reason, id, set.Terms("other"))
+			t.Errorf("%s: route without tools: decision %q, nearest rule %q, terms %v; want a denial with no rule or term",
+				name, d.Reason, id, set.Terms("other"))
 		}
 
 		src.Routes[0].Operations = policy.Operations{}
@@ -111,10 +114,11 @@ func TestAPermitWithToolsOpensNoOtherRoute(t *testing.T) {
 		}
 
 		if lost.Decide(anaReads()).Allow || lost.Decide(anaReads(tool("search"))).Allow || lost.Digest() == set.Digest() {
-			t.Errorf("%s: the route has lost its tools, and is open or has the same digest", name)
+			t.Errorf("%s: after the route lost its tools, it is still open or has the same digest; want a denial and a new digest",
+				name)
 		}
 		if !set.Decide(anaReads()).Allow {
-			t.Errorf("%s: Recompile has changed the earlier set", name)
+			t.Errorf("%s: Recompile changed the earlier set, want it unchanged", name)
 		}
 	}
 }
@@ -126,10 +130,10 @@ func TestOtherPoliciesApplyBesideAPermitWithTools(t *testing.T) {
 		@id("whole") permit(principal, action, resource) when { {c: context}.c.http.method == "GET" };
 		@id("admin") forbid(principal, action, resource) when { context.http.path == "/admin" || context has tool };`))
 	if d := set.Decide(anaReads(atOther)); !d.Allow || !slices.Equal(d.Policies, []string{"whole"}) {
-		t.Errorf("%+v", d)
+		t.Errorf("Decide on the route without tools = %+v, want it allowed by the policy whole", d)
 	}
 	if d := set.Decide(anaReads(atOther, path("/admin"))); d.Allow {
-		t.Errorf("%+v", d)
+		t.Errorf("Decide of /admin = %+v, want a denial", d)
 	}
 }
 
@@ -142,7 +146,7 @@ func TestToolsInWords(t *testing.T) {
 
 	for name, want := range map[string]string{"drop": "wiki#0 with tool search or get_*", "restart": "wiki#1 in group okta/sre"} {
 		if id, missing := set.Nearest(anaReads(tool(name))); id+" "+missing != want {
-			t.Errorf("nearest for %s: %s %s, want %s", name, id, missing, want)
+			t.Errorf("Nearest for the tool %s = %s %s, want %s", name, id, missing, want)
 		}
 	}
 
@@ -150,10 +154,10 @@ func TestToolsInWords(t *testing.T) {
 	got := set.Access(anaReads(), reaches)
 	if text := fmt.Sprint(got); got.Always() || !strings.Contains(text, "[with tool search or get_*]") ||
 		!strings.Contains(text, "[with account root]") {
-		t.Errorf("access: %s", text)
+		t.Errorf("Access = %s, want conditions on the tools and on the account root", text)
 	}
 	if got := set.Access(anaReads(atOther), reaches); !got.Always() {
-		t.Errorf("a forbid of a tool limits a route that has none: %v", got)
+		t.Errorf("Access on a route without tools = %v, want it unrestricted by the forbid of a tool", got)
 	}
 }
 
@@ -184,6 +188,6 @@ never:
 		`never[2]: allowed for nobody at route wiki (POST /): allowed by wiki#0; the tool is "search"; ` +
 			`the account is "deploy"`,
 		"never[3]: its routes have no tools, or no accounts"}; !slices.Equal(got, want) {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("failed policy tests = %q, want %q", got, want)
 	}
 }

@@ -20,7 +20,7 @@ func TestOnlyRulesWithUnknownGroupsFailClosed(t *testing.T) {
 	before := compile(t, wiki(t, large, guests, ""))
 	current, legacy := before.GroupsAmong("okta", true, false, false), before.GroupsDigest("okta")
 	if len(current) > 700 {
-		t.Errorf("GroupsAmong has %d bytes", len(current))
+		t.Errorf("GroupsAmong has %d bytes, want at most 700", len(current))
 	}
 
 	for name, test := range map[string]struct {
@@ -56,13 +56,13 @@ func TestOnlyRulesWithUnknownGroupsFailClosed(t *testing.T) {
 			})
 
 			if d := s.Decide(r); d.Allow != test.allowed {
-				t.Errorf("allow is %t: %s", d.Allow, d.Reason)
+				t.Errorf("Allow = %t (%s), want %t", d.Allow, d.Reason, test.allowed)
 			}
 			if stale := s.HasStaleGroupAt(&r.Principal, r.Route); stale != test.stale {
-				t.Errorf("stale is %t", stale)
+				t.Errorf("HasStaleGroupAt = %t, want %t", stale, test.stale)
 			}
 			if who := policy.AssumeCurrentGroups(r.Principal); s.HasStaleGroupAt(&who, r.Route) {
-				t.Error("a prediction has stale groups")
+				t.Error("HasStaleGroupAt after AssumeCurrentGroups = true, want false")
 			}
 		})
 	}

@@ -52,10 +52,10 @@ func TestRecompileGivesWhatCompileGives(t *testing.T) {
 		next := source()
 		change(&next)
 		if diff := cmp.Diff(describe(policy.Compile(next)), describe(earlier.Recompile(next))); diff != "" {
-			t.Errorf("%s (-Compile +Recompile):\n%s", name, diff)
+			t.Errorf("after changing %s, the results differ (-Compile +Recompile):\n%s", name, diff)
 		}
 		if diff := cmp.Diff(was, describe(earlier, nil)); diff != "" {
-			t.Fatalf("%s has changed the earlier set:\n%s", name, diff)
+			t.Fatalf("Recompile after changing %s modified the earlier set:\n%s", name, diff)
 		}
 	}
 }

@@ -55,7 +55,7 @@ func TestNoSpellingOfAPathPassesARule(t *testing.T) {
 				"/admin/users?x.css", "/admin/users？", "/admin/users#x",
 			} {
 				if d := decide(path); d.Allow {
-					t.Errorf("%q is allowed: %s", path, d.Reason)
+					t.Errorf("%q is allowed (%s), want it denied", path, d.Reason)
 				}
 			}
 
@@ -64,7 +64,7 @@ func TestNoSpellingOfAPathPassesARule(t *testing.T) {
 				"/users.admin/x", "/café/K", "/a b/$x:y",
 			} {
 				if d := decide(path); !d.Allow {
-					t.Errorf("%q is refused: %s", path, d.Reason)
+					t.Errorf("%q is denied (%s), want it allowed", path, d.Reason)
 				}
 			}
 		})
@@ -79,16 +79,16 @@ func TestARouteCanSayThatSpellingsDiffer(t *testing.T) {
 	d := compile(t, src).Decide(at("/Admin"))
 	if want := "the application may take the path for another spelling of it: forbidden by wiki!0"; d.Allow ||
 		!d.Spelling || d.Reason != want {
-		t.Errorf("got %+v, want %q", d, want)
+		t.Errorf("Decide(/Admin) = %+v, want a denial for its spelling with the reason %q", d, want)
 	}
 
 	src.Routes[0].ExactPaths = true
 	s := compile(t, src)
 	if d := s.Decide(at("/Admin")); !d.Allow {
-		t.Errorf("refused: %+v", d)
+		t.Errorf("Decide(/Admin) with exact paths = %+v, want it allowed", d)
 	}
 	if d := s.Decide(at("/admin")); d.Allow || d.Spelling {
-		t.Errorf("the path as it is written: %+v", d)
+		t.Errorf("Decide(/admin) with exact paths = %+v, want a denial that is not for its spelling", d)
 	}
 }
 
@@ -110,7 +110,7 @@ func TestOrdinaryPathsPassRulesThatNameThem(t *testing.T) {
 		"/Index/": true, "/Index": false, "/api.v1/x": true, "/Files/a.PDF": true, "/Files/a.pdf": false,
 	} {
 		if d := s.Decide(anaReads(func(r *policy.Request) { r.Path = path })); d.Allow != want {
-			t.Errorf("%s: %+v, want %t", path, d, want)
+			t.Errorf("Decide(%s) = %+v, want Allow = %t", path, d, want)
 		}
 	}
 }
@@ -136,10 +136,10 @@ func FuzzSpelling(f *testing.F) {
 		other := respell(path, rand.New(rand.NewPCG(seed, seed)))
 		if was, is := decide(path), decide(other); !was.Allow && !strings.HasPrefix(was.Reason, "refused") &&
 			is.Allow {
-			t.Fatalf("%q is refused (%s), %q is allowed (%s)", path, was.Reason, other, is.Reason)
+			t.Fatalf("%q is denied (%s), but its other spelling %q is allowed (%s)", path, was.Reason, other, is.Reason)
 		}
 		if once := policy.Fold(path); strings.HasPrefix(path, "/") && policy.Fold(once) != once {
-			t.Fatalf("%q folds to %q, and that to %q", path, once, policy.Fold(once))
+			t.Fatalf("Fold is not idempotent: %q folds to %q, and that to %q", path, once, policy.Fold(once))
 		}
 	})
 }

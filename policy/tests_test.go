@@ -87,7 +87,7 @@ func TestRunTests(t *testing.T) {
 			got := strings.Join(failed, "\n")
 			if !strings.HasPrefix(got, tc.failed) || tc.failed == "" && got != "" || tc.failed != "" &&
 				len(failed) != 1 {
-				t.Errorf("got %q, want %q", got, tc.failed)
+				t.Errorf("failures = %q, want exactly one that starts with %q (empty means none)", got, tc.failed)
 			}
 		})
 	}
@@ -117,7 +117,7 @@ func TestParseTestsIsStrict(t *testing.T) {
 	} {
 		_, err := policy.ParseTests("t.yaml", []byte(tc.text))
 		if err == nil || !strings.Contains(err.Error(), tc.want) {
-			t.Errorf("%s: %v, want %q", name, err, tc.want)
+			t.Errorf("%s: got error %v, want one that contains %q", name, err, tc.want)
 		}
 	}
 }
@@ -133,7 +133,7 @@ func FuzzParseTests(f *testing.F) {
 			return
 		}
 		if got := len(s.RunTests(tests)); got != len(tests.Tests)+len(tests.Never) {
-			t.Fatalf("%d results", got)
+			t.Fatalf("RunTests returned %d results, want one for each test and never rule", got)
 		}
 	})
 }

@@ -67,7 +67,7 @@ func TestRulesThatAskForGroupsRefuseWhoseGroupsAreNotKnown(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got.Decision.Allow != test.want {
-				t.Errorf("allow is %t: %s", got.Decision.Allow, got.Decision.Reason)
+				t.Errorf("Allow = %t (%s), want %t", got.Decision.Allow, got.Decision.Reason, test.want)
 			}
 
 			var applied []string
@@ -77,7 +77,7 @@ func TestRulesThatAskForGroupsRefuseWhoseGroupsAreNotKnown(t *testing.T) {
 				}
 			}
 			if !slices.Equal(applied, got.Decision.Policies) {
-				t.Errorf("decided by %v, explained by %v", got.Decision.Policies, applied)
+				t.Errorf("deciding policies: Decide has %v and Explain has %v, want the same", got.Decision.Policies, applied)
 			}
 		})
 	}
@@ -103,7 +103,7 @@ func TestRulesForGroupsOfAnotherProviderTakeUsersAsInNone(t *testing.T) {
 				test.path
 		}))
 		if d.Allow != test.want {
-			t.Errorf("%s at %s: %+v, want %t", test.subject, test.path, d, test.want)
+			t.Errorf("%s at %s: Decide = %+v, want Allow = %t", test.subject, test.path, d, test.want)
 		}
 	}
 }
@@ -125,7 +125,7 @@ tests:
 
 	for _, r := range s.RunTests(tests) {
 		if !r.Pass {
-			t.Errorf("%s: %s", r.Name, r.Problem)
+			t.Errorf("policy test %q failed: %s", r.Name, r.Problem)
 		}
 	}
 }
@@ -138,13 +138,13 @@ func TestTheDigestOfNamedGroupsFollowsThePolicies(t *testing.T) {
 	other := compile(t, wiki(t, `[{groups: [okta/eng]}]`, `[]`, ""))
 
 	if got := one.Groups("okta"); !slices.Equal(got, []string{"okta/contractors", "okta/eng"}) {
-		t.Errorf("groups of okta: %v", got)
+		t.Errorf("Groups(okta) = %v, want okta/contractors and okta/eng", got)
 	}
 	if one.GroupsDigest("okta") != same.GroupsDigest("okta") ||
 		one.GroupsDigest("okta") == other.GroupsDigest("okta") {
-		t.Error("the digest does not tell the names apart")
+		t.Error("GroupsDigest must be equal for sets that name the same groups, and differ otherwise")
 	}
 	if none := one.GroupsDigest("entra"); none == "" || none == one.GroupsDigest("google") {
-		t.Errorf("digest of no names: %q", none)
+		t.Errorf("GroupsDigest of a provider without named groups = %q, want it non-empty and distinct", none)
 	}
 }

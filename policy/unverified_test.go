@@ -29,7 +29,8 @@ func TestAnUnverifiedAddressCountsOnlyAgainstTheUser(t *testing.T) {
 			t.Parallel()
 			got, err := compile(t, wiki(t, test.allow, test.deny, test.cedar)).Explain(anaReads(unverified))
 			if d := got.Decision; err != nil || d.Allow != test.want || strings.Contains(d.Reason, "not verified") != test.blamed {
-				t.Errorf("%+v, %v", d, err)
+				t.Errorf("decision = %+v, error %v; want Allow = %v and \"not verified\" in the reason: %v",
+					d, err, test.want, test.blamed)
 			}
 
 			var applied []string
@@ -39,7 +40,7 @@ func TestAnUnverifiedAddressCountsOnlyAgainstTheUser(t *testing.T) {
 				}
 			}
 			if !slices.Equal(applied, got.Decision.Policies) {
-				t.Errorf("decided by %v, explained by %v", got.Decision.Policies, applied)
+				t.Errorf("deciding policies: Decide has %v and Explain has %v, want the same", got.Decision.Policies, applied)
 			}
 		})
 	}

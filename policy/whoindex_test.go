@@ -89,13 +89,13 @@ func TestTheIndexOfPrincipalsChangesNoAnswer(t *testing.T) {
 			want := slices.Sorted(slices.Values(applying[forbidden]))
 			answers[why.Decision.Allow]++
 			if d := why.Decision; d.Allow != (!forbidden && len(want) > 0) || !slices.Equal(d.Policies, want) {
-				t.Fatalf("%+v: %+v, but these apply: %v", q, d, applying)
+				t.Fatalf("request %+v: decision %+v disagrees with the policies that apply (by forbid): %v", q, d, applying)
 			}
 		}
 	}
 
 	if answers[true] < 30 || answers[false] < 30 {
-		t.Errorf("too few cases of one answer: %v", answers)
+		t.Errorf("decisions by Allow = %v, want at least 30 of each for a meaningful test", answers)
 	}
 }
 
@@ -120,7 +120,8 @@ func TestEachAccountGetsTheAnswerOfADistinctOne(t *testing.T) {
 
 			for _, name := range list {
 				if !answers[answer(name)] {
-					t.Fatalf("%+v: none of %q gets the answer of %s: %s", anaReads(user), distinct, name, answer(name))
+					t.Fatalf("request %+v: none of the distinct accounts %q gets the same decision as %s: %s",
+						anaReads(user), distinct, name, answer(name))
 				}
 			}
 			tried, all = tried+len(distinct), all+len(list)
@@ -128,7 +129,7 @@ func TestEachAccountGetsTheAnswerOfADistinctOne(t *testing.T) {
 	}
 
 	if tried > all/2 {
-		t.Errorf("%d of %d accounts are distinct", tried, all)
+		t.Errorf("%d of %d accounts are distinct, want at most half", tried, all)
 	}
 }
 
@@ -138,6 +139,6 @@ func TestAllAccountsAreDistinctIfAPolicyComputesWithThem(t *testing.T) {
 		context has account && resource.hasTag(context.account) };`))
 	list := []string{"a", "b", "team"}
 	if got := policy.DistinctAccounts(list, set.Slice(anaReads())); !slices.Equal(got, list) {
-		t.Errorf("%q", got)
+		t.Errorf("DistinctAccounts = %q, want all of %q", got, list)
 	}
 }

@@ -54,15 +54,17 @@ func TestAContinuedCheckReportsWhatAWholeOneDoes(t *testing.T) {
 		want, got := check.Prove(t.Context()), continued(t, check, file)
 		if diff := cmp.Diff(want.Runs, got.Runs, cmpopts.IgnoreFields(audit.RunReport{}, "Earlier"),
 			cmpopts.EquateEmpty()); diff != "" || got.OK != want.OK {
-			t.Errorf("after %d frames: %v, want %v\n%s", n, got.Err, want.Err, diff)
+			t.Errorf("after %d frames: incremental result differs: error %v, want %v; runs (-full +incremental):\n%s",
+				n, got.Err, want.Err, diff)
 		}
 		if skipped = earlier(got); (skipped > 0) == got.ReadAt.IsZero() {
-			t.Errorf("after %d frames: %d records were not read again since %v", n, skipped, got.ReadAt)
+			t.Errorf("after %d frames: skipped %d records with ReadAt = %v, want ReadAt set if and only if records were skipped",
+				n, skipped, got.ReadAt)
 		}
 	}
 
 	if skipped < 100 {
-		t.Errorf("only %d records were not read again", skipped)
+		t.Errorf("the last check skipped %d verified records, want at least 100", skipped)
 	}
 }
 
@@ -90,7 +92,7 @@ func TestAContinuedCheckHidesNoDamage(t *testing.T) {
 	} {
 		file := filepath.Join(t.TempDir(), "verified.json")
 		if p := continued(t, checkOf(holding{held: slices.Concat(a, b.part(0, 30))}), file); !p.OK {
-			t.Fatal(p.Err)
+			t.Fatalf("verification of the intact log failed: %v", p.Err)
 		}
 
 		for i := range 3 { // every later check must repeat the first check's findings
@@ -98,12 +100,13 @@ func TestAContinuedCheckHidesNoDamage(t *testing.T) {
 			check.Full = tc.full && i == 0
 			p := continued(t, check, file)
 			if p.OK != (tc.says == "") || !strings.Contains(fmt.Sprint(p.Err), tc.says) || ranges(p.Losses) != tc.lost {
-				t.Errorf("%s, check %d: %v, lost %q", name, i, p.Err, ranges(p.Losses))
+				t.Errorf("%s, check %d: got error %v and lost ranges %q, want error %q and lost ranges %q",
+					name, i, p.Err, ranges(p.Losses), tc.says, tc.lost)
 			}
 		}
 
 		if p := continued(t, checkOf(holding{held: slices.Concat(a, b)}), file); !p.OK && tc.says != "" {
-			t.Errorf("%s, repaired: %v", name, p.Err)
+			t.Errorf("%s: verification still fails after the log was repaired: %v", name, p.Err)
 		}
 	}
 }
@@ -120,11 +123,11 @@ func TestBookmarksStayWhileAnAggregatorIsNotRead(t *testing.T) {
 	continued(t, check, file)
 
 	if n := earlier(continued(t, checkOf(holding{held: a}), file)); n != 20 {
-		t.Errorf("%d records were not read again, want 20", n)
+		t.Errorf("skipped records = %d, want 20", n)
 	}
 
 	if _, err := collect.ReadBookmarks(file, "another"); !fault.Is(err, fault.Invalid) {
-		t.Errorf("the file of another mesh: %v", err)
+		t.Errorf("ReadBookmarks with another mesh's file: got error %v, want Invalid", err)
 	}
 }
 
@@ -147,13 +150,14 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 
 	write(0, 1000)
 	if p := continued(t, check, file); !p.OK || sent < 512 {
-		t.Fatalf("%v; %d records were sent", p.Err, sent)
+		t.Fatalf("first verification: error %v with %d records sent, want success and at least 512", p.Err, sent)
 	}
 
 	write(1000, 1250)
 	p := continued(t, check, file)
 	if !p.OK || p.Runs[0].Proved != 1251 || earlier(p) != 1001 || sent > 512 {
-		t.Errorf("%v; %d records were sent: %+v", p.Err, sent, p.Runs)
+		t.Errorf("second verification: error %v, %d records sent, runs %+v; want success with at most 512 sent, 1251 proved and 1001 skipped",
+			p.Err, sent, p.Runs)
 	}
 
 	// The aggregator reads only the end of a verified segment, so it does not notice zeros before the end,
@@ -169,7 +173,7 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 
 	s = serve(t, dir)
 	if p = continued(t, checkOf(iapmeshv1.NewAuditServiceClient(s.dial(t))), file); !p.OK {
-		t.Errorf("a file that was verified is read: %v", p.Losses)
+		t.Errorf("verification reports the losses %v, want the verified segment to be skipped", p.Losses)
 	}
 
 	s.stop()
@@ -178,7 +182,8 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 	}
 	p = continued(t, checkOf(iapmeshv1.NewAuditServiceClient(serve(t, dir).dial(t))), file)
 	if p.OK || len(p.Losses) != 1 || p.Losses[0].Count() == 0 {
-		t.Errorf("without a file that it would skip: %v: %v", p.Err, p.Losses)
+		t.Errorf("verification after a verified segment was deleted: error %v, losses %v; want a failure with one non-empty loss",
+			p.Err, p.Losses)
 	}
 }
 
@@ -191,7 +196,7 @@ func FuzzReadBookmarks(f *testing.F) {
 			check.Bookmarks, err = collect.ReadBookmarks(file, "m")
 		}
 		if err == nil && check.Prove(t.Context()).OK && len(check.Bookmarks.Nodes) == 0 {
-			t.Error("nothing at all is verified")
+			t.Error("verification of an empty log without bookmarks succeeded, want a failure")
 		}
 	})
 }

@@ -38,7 +38,7 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 	b.take(300, 400) // the node has switched to another aggregator
 	s.pass(0, a, b)
 	if got := paths(t, b.Aggregator, collect.Filter{RequestID: "r7"}); len(got) != 1 || packListings.Load() != 0 {
-		t.Errorf("found %v after %d listings of all packs, want one record and none", got, packListings.Load())
+		t.Errorf("search found %v after %d listings of all packs, want one record and no listing", got, packListings.Load())
 	}
 
 	s.pass(time.Hour, a, b)
@@ -49,7 +49,7 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 		m.has(0, 400)
 		m.warns("")
 		if n := m.recordsOnDisk(); n != 0 {
-			t.Errorf("%d files with records are on the disk", n)
+			t.Errorf("files with records on disk = %d, want 0", n)
 		}
 	}
 
@@ -60,7 +60,7 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 	before := s.Requests()
 	s.pass(0, c)
 	if n := s.Requests() - before; n != 3*3 {
-		t.Errorf("three looks at an idle bucket took %d requests, want 3 each", n)
+		t.Errorf("three polls of an idle bucket took %d requests, want 3 per poll", n)
 	}
 
 	// An aggregator exports only the records in its own packs, even after a restart.
@@ -76,7 +76,7 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error)
 	go func() { done <- e.Run(ctx) }()
-	eventually(t, "the export", func() bool { return len(exported) == 310 })
+	eventually(t, "the aggregator has exported its 310 records", func() bool { return len(exported) == 310 })
 	cancel()
 	<-done
 }
@@ -93,13 +93,13 @@ func TestBucketIndexFilesMayVanish(t *testing.T) {
 	a.take(200, 600)
 	s.pass(time.Hour, a)
 	if slices.Contains(s.objects("index/"), before[0]) {
-		t.Fatal("the index was not merged")
+		t.Fatal("the first index file still exists, want it replaced by a merged index")
 	}
 
 	s.pass(0, b)
 	b.has(0, 600)
 	if own := s.objects("index/agg-b/"); len(own) != 0 {
-		t.Errorf("it has built %v, want it to use the merged index", own)
+		t.Errorf("agg-b built the index files %v, want it to use the merged index", own)
 	}
 
 	for _, o := range s.objects("index/") {
@@ -108,7 +108,7 @@ func TestBucketIndexFilesMayVanish(t *testing.T) {
 	s.pass(0, b, a)
 	if check, err := a.CheckIndex(t.Context(), nil); err != nil || check.Checked != len(s.objects(".parquet")) ||
 		check.Wrong != nil {
-		t.Errorf("after the index was deleted: %+v, %v", check, err)
+		t.Errorf("CheckIndex after the index was deleted = %+v, %v; want all packs checked and none wrong", check, err)
 	}
 	a.has(0, 600)
 }
@@ -144,7 +144,8 @@ func TestBucketTakesACopyOnlyIfItLacksTheRecords(t *testing.T) {
 			c.then(s, a)
 			s.pass(0, b)
 			if copies := s.objects("/agg-b/", ".parquet"); (len(copies) > 0) != c.uploaded || b.recordsOnDisk() != 0 {
-				t.Errorf("the bucket has the copies %v, and the disk %d files", copies, b.recordsOnDisk())
+				t.Errorf("copies in the bucket = %v, record files on disk = %d; want uploaded = %v and no files on disk",
+					copies, b.recordsOnDisk(), c.uploaded)
 			}
 			b.has(0, 200)
 		})
@@ -176,12 +177,13 @@ func TestBucketSearchOutlastsADroppedCopy(t *testing.T) {
 	soon, late := begin(), begin()
 	s.pass(time.Hour, a, b)
 	if n, err := soon(); n != 600 || err != nil || b.recordsOnDisk() != 0 {
-		t.Errorf("found %d of 600 records: %v; %d files are left", n, err, b.recordsOnDisk())
+		t.Errorf("search found %d records with error %v, and %d record files remain on disk; want 600, no error and no files",
+			n, err, b.recordsOnDisk())
 	}
 
 	s.pass(time.Hour, b)
 	if n, err := late(); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("an hour later it ends after %d records with %v, want an error", n, err)
+		t.Errorf("search resumed an hour later ended after %d records with error %v, want Unavailable", n, err)
 	}
 }
 
@@ -195,7 +197,7 @@ func TestBucketTakesOverTheArchivesOnTheDisks(t *testing.T) {
 	s.pass(2*oneDay, a, b)
 	packs := len(a.files(t, ".parquet"))
 	if packs == 0 || len(b.files(t, ".parquet")) == 0 {
-		t.Fatal("there are no packs on the disks")
+		t.Fatal("an aggregator has no packs on disk before the migration, want packs on both")
 	}
 
 	b.restart(nil)
@@ -205,7 +207,7 @@ func TestBucketTakesOverTheArchivesOnTheDisks(t *testing.T) {
 	var puts atomic.Int64
 	s.Fail(func(r *http.Request) bool { return strings.HasSuffix(r.URL.Path, ".parquet") && puts.Add(1) > 3 })
 	if err := a.Archive(t.Context()); err == nil {
-		t.Error("the bucket has failed in the middle, and there is no error")
+		t.Error("Archive succeeded although the bucket failed during the upload, want an error")
 	}
 
 	s.SetDown(false)
@@ -215,7 +217,7 @@ func TestBucketTakesOverTheArchivesOnTheDisks(t *testing.T) {
 	s.pass(time.Hour, a, b)
 	for _, m := range []*member{a, b} {
 		if m.has(0, 300); m.recordsOnDisk() != 0 {
-			t.Errorf("%d files with records are on the disk", m.recordsOnDisk())
+			t.Errorf("files with records on disk after the migration = %d, want 0", m.recordsOnDisk())
 		}
 	}
 	if got := s.objects(".parquet"); len(got) != packs {
@@ -260,7 +262,7 @@ func TestBucketKeepsTheLongestRetention(t *testing.T) {
 	s.pass(0, b, a)
 	s.pass(5*time.Minute, b, a)
 	if left := s.objects(".parquet"); len(left) != 1 || !strings.Contains(left[0].Name, "_400_410_") {
-		t.Errorf("the bucket has %v, want the last pack alone", left)
+		t.Errorf("packs in the bucket = %v, want only the last pack", left)
 	}
 
 	fresh := s.join("agg-d", nil)
@@ -287,17 +289,18 @@ func TestBucketOutageOfAnHour(t *testing.T) {
 			fetch := must.Get(iapmeshv1.NewAuditServiceClient(listen(t, a.Aggregator).dial(t)).Fetch(t.Context(),
 				&iapmeshv1.FetchRequest{}))
 			if _, err := fetch.Recv(); !fault.Is(fault.FromStatus(err), fault.Unavailable) {
-				t.Errorf("verification gets %v, want an error", err)
+				t.Errorf("Fetch during the outage: got error %v, want Unavailable", err)
 			}
 			if since, _ := a.BucketTrouble(); since.Sub(began).Round(time.Minute) > 20*time.Minute {
-				t.Errorf("the trouble is since %v, and began at %v", since, began)
+				t.Errorf("BucketTrouble dates the outage from %v, want at most 20 minutes after its start at %v", since, began)
 			}
 			a.restart(nil)
 		}
 		a.take(200+100*i, 300+100*i)
 		s.ahead.Add(int64(15 * time.Minute))
 		if err := a.Archive(t.Context()); err == nil || a.Healthy() != nil {
-			t.Errorf("archive: %v; health: %v", err, a.Healthy())
+			t.Errorf("during the outage: Archive returned %v and Healthy returned %v, want an error from Archive only",
+				err, a.Healthy())
 		}
 		a.warns("bucket s3://")
 	}
@@ -307,7 +310,7 @@ func TestBucketOutageOfAnHour(t *testing.T) {
 	s.pass(time.Hour, a)
 	a.warns("")
 	if a.has(0, 600); a.recordsOnDisk() != 0 {
-		t.Errorf("%d files with records are on the disk", a.recordsOnDisk())
+		t.Errorf("files with records on disk after the outage = %d, want 0", a.recordsOnDisk())
 	}
 }
 
@@ -319,7 +322,7 @@ func TestBucketMustBeTheRightOne(t *testing.T) {
 	a.take(0, 200)
 	s.pass(time.Hour, a)
 	if a.warns("audit-store"); s.Requests() != 0 {
-		t.Error("the bucket is used without the feature")
+		t.Error("the bucket received requests while the audit-store feature was off, want none")
 	}
 
 	a.convert.Store(true)
@@ -330,20 +333,20 @@ func TestBucketMustBeTheRightOne(t *testing.T) {
 	a.restart(func(c *collect.Config) { c.Bucket.URL += "-typo" })
 	for m, text := range map[*member]string{other: `the audit log of mesh "m"`, a: "is missing objects that this aggregator stored"} {
 		if err := m.Archive(t.Context()); err == nil {
-			t.Errorf("no error, want %q", text)
+			t.Errorf("Archive with the wrong bucket succeeded, want the error %q", text)
 		}
 		m.warns(text)
 		m.refuses(text)
 	}
 	if written := s.objects("agg-x"); len(written) != 0 {
-		t.Errorf("the other mesh has written %v", written)
+		t.Errorf("the aggregator of another mesh wrote %v to the bucket, want nothing", written)
 	}
 
 	a.Close()
 	_, err := collect.Open(collect.Config{Dir: a.dir, Mesh: "m", Node: "agg-a", Signer: audit.SignWith(key("agg-a")),
 		NodeKey: public, Peer: func(context.Context) (string, error) { return "", nil }})
 	if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), s.bucket.URL) {
-		t.Errorf("open without the bucket: %v", err)
+		t.Errorf("Open without the bucket configured: got error %v, want Invalid with the bucket's URL", err)
 	}
 
 	found := 0
@@ -351,7 +354,8 @@ func TestBucketMustBeTheRightOne(t *testing.T) {
 		found++
 	}
 	if found != 10+1 || err == nil || !strings.Contains(err.Error(), s.bucket.URL) {
-		t.Errorf("offline: %d results, the last with %v; want 10 records and then an error", found, err)
+		t.Errorf("ReadStore returned %d results, the last with error %v; want 10 records and then an error that names the bucket",
+			found, err)
 	}
 
 	stray := strings.NewReplacer("agg-a", "agg-y", "n1_", "n7_").Replace(s.objects(".parquet")[0].Name)
@@ -402,7 +406,7 @@ func TestBucketMayBeCopiedOrLost(t *testing.T) {
 
 	got := prove(t, listen(t, a.Aggregator))
 	if lost := got.Findings()[0]; lost.Kind != audit.FindingMissing || lost.To != 200 || got.Runs[0].Proved != 10 {
-		t.Errorf("got %+v, want 200 records missing and 10 proved", got.Runs)
+		t.Errorf("runs = %+v, want 200 records missing and 10 proved", got.Runs)
 	}
 }
 

@@ -15,7 +15,7 @@ func TestEachWriteToTheBucketAsksForEncryption(t *testing.T) {
 	const key = "arn:aws:kms:eu-west-1:111122223333:key/1234abcd"
 	s := newSite(t)
 	if s.Real {
-		t.Skip("this storage has no KMS")
+		t.Skip("the real object storage under test has no KMS")
 	}
 
 	s.bucket.ServerSideEncryption, s.bucket.KMSKeyID = "aws:kms", key
@@ -29,7 +29,8 @@ func TestEachWriteToTheBucketAsksForEncryption(t *testing.T) {
 		}
 		// S3 refuses a read that has these headers.
 		if want := r.Method == http.MethodPut; (got == "aws:kms "+key) != want || signed != want {
-			t.Errorf("%s %s has %q, signed: %v", r.Method, r.URL.Path, got, signed)
+			t.Errorf("%s %s: encryption headers = %q, signed = %v; want signed KMS headers on PUT requests only",
+				r.Method, r.URL.Path, got, signed)
 		}
 		return false
 	})
@@ -40,7 +41,7 @@ func TestEachWriteToTheBucketAsksForEncryption(t *testing.T) {
 
 	for _, kind := range []string{"aggregators", "day=", "index", "deleted"} {
 		if _, ok := written.Load(kind[:3]); !ok {
-			t.Errorf("nothing was written below %s", kind)
+			t.Errorf("no object was written under %s, want every kind of object covered by the test", kind)
 		}
 	}
 }

@@ -122,7 +122,7 @@ func (m *member) has(from, to int) {
 	m.t.Helper()
 	for _, f := range []collect.Filter{{}, {User: "ana@example.com", Newest: true, Limit: 1000}} {
 		if got := paths(m.t, m.Aggregator, f); !slices.Equal(got, numbers(from, to)) {
-			m.t.Errorf("%+v finds %d records, want those from %d to %d", f, len(got), from, to)
+			m.t.Errorf("search %+v found %d records, want the records from %d to %d", f, len(got), from, to)
 		}
 	}
 
@@ -132,12 +132,12 @@ func (m *member) has(from, to int) {
 		if f.Kind == audit.FindingDeleted {
 			deleted = f.To
 		} else if f.Kind != audit.FindingClock {
-			m.t.Errorf("verification finds %v", f)
+			m.t.Errorf("unexpected verification finding: %v", f)
 		}
 	}
 
 	if len(report.Runs) != 1 || int(report.Runs[0].Proved) != to-from || int(deleted) != from {
-		m.t.Errorf("got %+v, want a proof of the records from %d to %d", report.Runs, from, to)
+		m.t.Errorf("runs = %+v, want a proof of the records from %d to %d", report.Runs, from, to)
 	}
 }
 
@@ -148,7 +148,7 @@ func (m *member) refuses(text string) {
 	for _, err = range m.Records(m.t.Context(), collect.Filter{}) {
 	}
 	if err == nil || !strings.Contains(err.Error(), text) {
-		m.t.Errorf("a search ends with %v, want %q", err, text)
+		m.t.Errorf("search: got error %v, want one that contains %q", err, text)
 	}
 }
 
@@ -157,7 +157,7 @@ func (m *member) refuses(text string) {
 func (m *member) warns(text string) {
 	m.t.Helper()
 	if _, err := m.BucketTrouble(); (err == nil) != (text == "") || err != nil && !strings.Contains(err.Error(), text) {
-		m.t.Errorf("the trouble is %v, want %q", err, text)
+		m.t.Errorf("BucketTrouble: got error %v, want %q", err, text)
 	}
 }
 

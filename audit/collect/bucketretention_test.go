@@ -39,7 +39,7 @@ func TestBucketSizeLeavesOutTheCopiesOnTheDisk(t *testing.T) {
 	}
 
 	if markers := s.objects("deleted/"); len(markers) != 0 {
-		t.Errorf("the log is within its limit, and the bucket has the markers %v", markers)
+		t.Errorf("deletion markers in the bucket = %v, want none while the log is within its size limit", markers)
 	}
 }
 
@@ -58,11 +58,11 @@ func TestBucketKeepsAllForAnAggregatorWhoseRetentionIsGone(t *testing.T) {
 	a.restart(short)
 	s.pass(0, a)
 	if markers := s.objects("deleted/"); len(markers) != 0 {
-		t.Errorf("the bucket has the markers %v, want none", markers)
+		t.Errorf("deletion markers in the bucket = %v, want none while the retention of agg-b is unknown", markers)
 	}
 
 	s.left.Store("agg-b", true)
 	if s.pass(0, a); len(s.objects("deleted/")) == 0 {
-		t.Error("it has left, and nothing is deleted")
+		t.Error("no deletion markers after agg-b left the mesh, want the old records deleted")
 	}
 }

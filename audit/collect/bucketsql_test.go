@@ -21,7 +21,7 @@ func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
 	t.Parallel()
 	duckdb := filepath.Join(os.Getenv("IAPMESH_APPS"), "duckdb", "bin", "duckdb")
 	if _, err := os.Stat(duckdb); err != nil {
-		t.Skipf("make e2e-apps installs DuckDB: %v", err)
+		t.Skipf("DuckDB is not installed (make e2e-apps installs it): %v", err)
 	}
 
 	_, section, _ := strings.Cut(string(must.Get(os.ReadFile("../../docs/audit-log.md"))), "\n## SQL\n")
@@ -67,20 +67,20 @@ func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
 			out, err := cmd.CombinedOutput()
 			_, rows, _ := strings.Cut(string(out), "result\n")
 			if err != nil || rows == "" {
-				t.Fatalf("%s: %s: %v\n%s", place, query, err, out)
+				t.Fatalf("%s: DuckDB query %s failed or returned no rows: %v\n%s", place, query, err, out)
 			}
 			return strings.Split(strings.TrimSpace(rows), "\n")
 		}
 
 		if got := run(sql[1]); !slices.Equal(got, []string{"billing,allow,600"}) {
-			t.Errorf("%s: requests by route: %q", place, got)
+			t.Errorf("%s: requests by route = %q, want billing,allow,600", place, got)
 		}
 		if got := run(sql[2]); len(got) != 20 || !strings.HasPrefix(got[0], "n1,"+s.log.run.String()+",599,") ||
 			!strings.HasSuffix(got[19], ",billing,580,key-n1") {
-			t.Errorf("%s: requests of a user: %q", place, got)
+			t.Errorf("%s: requests of a user = %q, want 20 rows, from record 599 down to 580", place, got)
 		}
 		if got := run("SELECT column_name FROM (DESCRIBE audit) ORDER BY 1"); !slices.Equal(got, columns) {
-			t.Errorf("%s: the columns are %q, and the docs say %q", place, got, columns)
+			t.Errorf("%s: columns = %q, want the documented columns %q", place, got, columns)
 		}
 	}
 }

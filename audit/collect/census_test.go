@@ -34,7 +34,8 @@ func TestAProofSaysWhichAggregatorLacksRecords(t *testing.T) {
 				Client: holding{held: tc.held}})
 
 		if p := check.Prove(t.Context()); !p.OK || p.Aggregators[0].Lacks != 0 || p.Aggregators[1].Lacks != tc.lacks {
-			t.Errorf("%s: %v: %+v, want that the second lacks %d", name, p.Err, p.Aggregators, tc.lacks)
+			t.Errorf("%s: error %v, aggregators %+v; want success, with the first lacking no records and the second lacking %d",
+				name, p.Err, p.Aggregators, tc.lacks)
 		}
 	}
 }
@@ -45,7 +46,8 @@ func TestNoAggregatorLacksRecordsThatAreNew(t *testing.T) {
 	check.Full, check.Aggregators = false, append(check.Aggregators,
 		collect.Source{Node: &iapmeshv1.Node{Id: "other", PublicKey: must.Get(public("other"))}, Client: holding{}})
 	if p := check.Prove(t.Context()); !p.OK || p.Aggregators[1].Lacks != 0 {
-		t.Errorf("%v: %+v", p.Err, p.Aggregators)
+		t.Errorf("Prove: error %v, aggregators %+v; want success, with the second aggregator lacking no records",
+			p.Err, p.Aggregators)
 	}
 }
 
@@ -58,7 +60,7 @@ func TestAFullCheckFailsForWhatAnAggregatorOfTheLastReleaseLacks(t *testing.T) {
 	check.Full, check.Copies = true, true
 
 	if p := check.Prove(t.Context()); p.OK || p.Err.Error() != "aggregator other lacks 50 records" {
-		t.Errorf("got %v", p.Err)
+		t.Errorf("Prove: got error %v, want \"aggregator other lacks 50 records\"", p.Err)
 	}
 }
 

@@ -23,9 +23,9 @@ func TestATrailArrivesWholeAndProved(t *testing.T) {
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 
 	n.append(t, decisions(0, 3000)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	if got := paths(t, agg.Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 3000)) {
-		t.Errorf("%d decisions stored", len(got))
+		t.Errorf("stored decisions = %d, want 3000 in order", len(got))
 	}
 
 	remote := prove(t, agg)
@@ -36,7 +36,8 @@ func TestATrailArrivesWholeAndProved(t *testing.T) {
 	for where, r := range map[string]audit.Report{"fetched": remote, "stored": local} {
 		if len(r.Runs) != 1 || len(r.Findings()) != 0 || r.Runs[0].Proved != 3001 ||
 			r.Runs[0].Countersigned != 3001 {
-			t.Errorf("%s: %+v", where, r)
+			t.Errorf("verification of the %s log = %+v, want one run with 3001 records proved and countersigned, and no findings",
+				where, r)
 		}
 	}
 }
@@ -50,7 +51,7 @@ func TestATrailIsShippedToItsEnd(t *testing.T) {
 
 	n.append(t, decisions(0, 10)...)
 	if err := n.shipper.Drain(t.Context()); err != nil || n.Depth() != 0 {
-		t.Errorf("drained: %v, and %d records are left", err, n.Depth())
+		t.Errorf("Drain: error %v with %d records left, want no error and none left", err, n.Depth())
 	}
 
 	n.append(t, decisions(10, 500)...)
@@ -62,10 +63,10 @@ func TestATrailIsShippedToItsEnd(t *testing.T) {
 
 	n.stop()
 	if n.Depth() != 0 {
-		t.Errorf("%d records were left behind", n.Depth())
+		t.Errorf("unacknowledged records after shutdown = %d, want 0", n.Depth())
 	}
 	if got := paths(t, agg.Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 500)) {
-		t.Errorf("%d decisions stored when the node had ended, want 500", len(got))
+		t.Errorf("stored decisions after the node stopped = %d, want 500", len(got))
 	}
 
 	alone := start(t, "n2", t.TempDir(), func() *server { return agg })
@@ -78,7 +79,7 @@ func TestATrailIsShippedToItsEnd(t *testing.T) {
 	brief, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 	if err := alone.shipper.Drain(brief); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("drained without an aggregator: %v", err)
+		t.Errorf("Drain without an aggregator: got error %v, want Unavailable", err)
 	}
 
 	ended := make(chan struct{})
@@ -89,7 +90,7 @@ func TestATrailIsShippedToItsEnd(t *testing.T) {
 	select {
 	case <-ended:
 	case <-time.After(patience): // a node that waits for an aggregator would linger for an hour
-		t.Fatal("it waits for nobody")
+		t.Fatal("the node did not stop, want it to stop at once when no aggregator is connected")
 	}
 }
 
@@ -107,7 +108,7 @@ func TestBrokenStreamsAndRestartsStoreEachRecordOnce(t *testing.T) {
 
 	for round := range 4 {
 		n.append(t, decisions(1000*round, 1000*round+1000)...)
-		eventually(t, "something acknowledged", func() bool { return n.Depth() < 1000 })
+		eventually(t, "some records are acknowledged", func() bool { return n.Depth() < 1000 })
 		switch round {
 		case 0, 2: // the aggregator restarts
 			mu.Lock()
@@ -124,14 +125,14 @@ func TestBrokenStreamsAndRestartsStoreEachRecordOnce(t *testing.T) {
 	}
 
 	n.append(t, decisions(4000, 4010)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	if got := paths(t, current().Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 4010)) {
 		t.Errorf("%d decisions stored, want 4010", len(got))
 	}
 
 	r, err := collect.VerifyStore(store, verifier())
 	if err != nil || len(r.Findings()) != 0 || len(r.Runs) != 3 {
-		t.Errorf("%+v, %v", r, err)
+		t.Errorf("VerifyStore = %+v, %v; want 3 runs and no findings", r, err)
 	}
 }
 
@@ -141,7 +142,7 @@ func TestWhatWasNotProvedWhenTheAggregatorDiedIsSentAgain(t *testing.T) {
 	agg := serve(t, store)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 500)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
 	agg.stop()
 
@@ -166,10 +167,10 @@ func TestWhatWasNotProvedWhenTheAggregatorDiedIsSentAgain(t *testing.T) {
 	again := open(t, store)
 	defer again.Close()
 	if got := paths(t, again, collect.Filter{}); !slices.Equal(got, numbers(0, 500)) {
-		t.Errorf("%d decisions, last %v", len(got), got[len(got)-1])
+		t.Errorf("stored decisions = %d, ending with %v; want 500, ending with 499", len(got), got[len(got)-1])
 	}
 	if r, err := collect.VerifyStore(store, verifier()); err != nil || len(r.Findings()) != 0 {
-		t.Errorf("%v, %v", r.Findings(), err)
+		t.Errorf("VerifyStore: findings %v, error %v; want neither", r.Findings(), err)
 	}
 }
 
@@ -177,7 +178,7 @@ func segmentsOf(t testing.TB, dir, node string) []string {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, node, "*", "*.segment"))
 	if err != nil || len(files) == 0 {
-		t.Fatalf("segments: %v, %v", files, err)
+		t.Fatalf("segment files = %v, error %v; want at least one file", files, err)
 	}
 	return files
 }
@@ -195,7 +196,7 @@ func segmentWith(t testing.TB, dir, node, text string) (file string, data []byte
 			return file, data
 		}
 	}
-	t.Fatalf("no segment holds %s", text)
+	t.Fatalf("no segment contains %s", text)
 	return "", nil
 }
 
@@ -205,9 +206,9 @@ func TestAChangedStoreIsFound(t *testing.T) {
 	agg := serve(t, store)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 2000)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(2000, 2010)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	agg.stop()
 
 	file, whole := segmentWith(t, store, "n1", `"path":"77"`)
@@ -246,10 +247,10 @@ func TestAChangedStoreIsFound(t *testing.T) {
 			t.Fatal(err)
 		}
 		if r.OK() || !slices.ContainsFunc(r.Findings(), func(f audit.Finding) bool { return f.Kind == tc.want }) {
-			t.Errorf("%s: want %s, found %v", name, tc.want, r.Findings())
+			t.Errorf("%s: want a failed verification with a %s finding, got %v", name, tc.want, r.Findings())
 		}
 		if name == "a record, checksum and all" && (r.Runs[0].Proved < 10 || r.Runs[0].Size != 2011) {
-			t.Errorf("%s: the stretches after it are not proved: %+v", name, r.Runs[0])
+			t.Errorf("%s: run = %+v, want size 2011 with at least 10 records proved after the modified one", name, r.Runs[0])
 		}
 	}
 }
@@ -273,7 +274,7 @@ func TestAggregatorsAreJudgedTogether(t *testing.T) {
 	// aggregator then has to start in the middle of the log.
 	for i := range 8 {
 		n.append(t, decisions(1000*i, 1000*i+1000)...)
-		eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+		eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	}
 
 	mu.Lock()
@@ -281,24 +282,25 @@ func TestAggregatorsAreJudgedTogether(t *testing.T) {
 	mu.Unlock()
 	first.stop()
 	n.append(t, decisions(8000, 8100)...)
-	eventually(t, "all acknowledged by the second", func() bool { return n.Depth() == 0 })
+	eventually(t, "the second aggregator has acknowledged all records", func() bool { return n.Depth() == 0 })
 
 	got := paths(t, second.Aggregator, collect.Filter{})
 	if len(got) == 0 || len(got) >= 8100 || got[len(got)-1] != "8099" {
-		t.Fatalf("%d decisions at the second aggregator", len(got))
+		t.Fatalf("the second aggregator has %d decisions, want only the later part of the 8100, ending with 8099", len(got))
 	}
 
 	r := prove(t, second)
 	if len(r.Findings()) != 1 || r.Findings()[0].Kind != audit.FindingMissing ||
 		r.Runs[0].Proved != r.Runs[0].Records || r.Runs[0].Proved != uint64(len(got)) {
-		t.Errorf("the second alone: %+v", r)
+		t.Errorf("verification of the second aggregator alone = %+v, want one FindingMissing and all of its records proved",
+			r)
 	}
 
 	again := serve(t, store)
 	for _, all := range [][]*server{{again, second}, {second, again}} {
 		if r := prove(t, all...); len(r.Findings()) != 0 || r.Runs[0].Proved != 8101 ||
 			r.Runs[0].Countersigned != 8101 {
-			t.Errorf("both: %+v", r)
+			t.Errorf("verification of both aggregators = %+v, want 8101 records proved and countersigned, and no findings", r)
 		}
 	}
 }
@@ -332,6 +334,6 @@ func TestAQueryFollows(t *testing.T) {
 	}
 
 	if !slices.Equal(got, numbers(0, 11)) || !errors.Is(last, context.Canceled) {
-		t.Errorf("%v, %v", got, last)
+		t.Errorf("followed paths = %v, final error %v; want 0 to 10 and context.Canceled", got, last)
 	}
 }

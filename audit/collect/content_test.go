@@ -44,11 +44,11 @@ func TestTheLogIsProvedWithoutContent(t *testing.T) {
 		}
 	}
 	if stored != "secret" {
-		t.Errorf("the aggregator stores %q", stored)
+		t.Errorf("stored content = %q, want \"secret\"", stored)
 	}
 
 	if report := prove(t, s); len(report.Findings()) > 0 || report.Runs[0].Proved != 3 {
-		t.Errorf("proved %+v", report)
+		t.Errorf("verification = %+v, want 3 records proved and no findings", report)
 	}
 
 	stream, err := iapmeshv1.NewAuditServiceClient(s.dial(t)).Fetch(t.Context(), &iapmeshv1.FetchRequest{})
@@ -58,7 +58,7 @@ func TestTheLogIsProvedWithoutContent(t *testing.T) {
 	var got fetched
 	if err := collect.ReadFetch(stream.Recv, &got); err != nil ||
 		!bytes.Contains(got.bodies, []byte(piece.ContentHash+`"}`)) {
-		t.Errorf("Fetch must end the record after the hash: %s, %v", got.bodies, err)
+		t.Errorf("Fetch returned %s, error %v; want the record to end after its content hash", got.bodies, err)
 	}
 }
 
@@ -79,7 +79,7 @@ func TestOnlyAQueryForEventsShowsThem(t *testing.T) {
 
 	check := fullCheck(t, a)
 	if p := check.Prove(t.Context()); !p.OK || p.Searches[0].Searched != 40 {
-		t.Errorf("%v: %+v", p.Err, p.Searches)
+		t.Errorf("full check: error %v, searches %+v; want success with 40 records searched", p.Err, p.Searches)
 	}
 
 	client := check.Aggregators[0].Client
@@ -92,18 +92,19 @@ func TestOnlyAQueryForEventsShowsThem(t *testing.T) {
 		r, _ := audit.Decode(resp.GetRecord())
 		if resp.GetMatches() != want || r.IsEvent() != (req.Kind == "event") || r.Content != nil ||
 			r.IsEvent() && r.ContentHash == "" {
-			t.Errorf("%v: %v", req, resp)
+			t.Errorf("Query(%v) = %v, want %d matches, events only for kind event, and a hash instead of content",
+				req, resp, want)
 		}
 	}
 
 	sum := must.Get(client.Summarize(t.Context(), &iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"key-n1"}}))
 	if counts := sum.Keys[0].Decisions; len(counts) != 1 || counts[0].Records != 20 {
-		t.Errorf("summary: %v", counts)
+		t.Errorf("decision counts in the summary = %v, want one entry with 20 records", counts)
 	}
 
 	if events := entries(t, a.Aggregator, collect.Filter{Kind: collect.Events}); len(events) != 20 ||
 		string(events[19].Record.Content.Data) != "secret" {
-		t.Errorf("the pack has %v", events)
+		t.Errorf("events in the pack = %v, want 20 with their content", events)
 	}
 }
 
@@ -119,10 +120,10 @@ func TestContentSurvivesCopiesAndTheBucket(t *testing.T) {
 		t.Helper()
 		events := entries(t, m.Aggregator, collect.Filter{Kind: collect.Events, RequestID: "r0"})
 		if len(events) != 1 || !cmp.Equal(events[0].Record.Content, piece.Content) {
-			t.Errorf("%s has %+v", where, events)
+			t.Errorf("%s: events = %+v, want one with the original content", where, events)
 		}
 		if report := prove(t, listen(t, m.Aggregator)); len(report.Runs) != 1 || report.Runs[0].Proved != 40 {
-			t.Errorf("%s proves %+v", where, report)
+			t.Errorf("%s: verification = %+v, want one run with 40 records proved", where, report)
 		}
 	}
 

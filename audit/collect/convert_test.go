@@ -39,11 +39,11 @@ func numberedRun(n int) *writtenRun {
 func (a *archiving) holds(t *testing.T, when string, from, to int) {
 	t.Helper()
 	if got := paths(t, a.Aggregator, collect.Filter{User: "ana@example.com"}); !slices.Equal(got, numbers(from, to)) {
-		t.Fatalf("%s: %d records are found, want %d to %d", when, len(got), from, to)
+		t.Fatalf("%s: found %d records, want the records from %d to %d", when, len(got), from, to)
 	}
 	report := must.Get(collect.VerifyStore(a.dir, verifier()))
 	if !report.OK() || report.Runs[0].Proved != uint64(to-from) {
-		t.Fatalf("%s: %+v", when, report)
+		t.Fatalf("%s: verification = %+v, want an OK report with the records from %d to %d proved", when, report, from, to)
 	}
 }
 
@@ -75,14 +75,15 @@ func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
 
 	format := func() string { return string(must.Get(os.ReadFile(filepath.Join(a.dir, ".format")))) }
 	if err := a.Archive(t.Context()); err != nil || len(a.files(t, ".parquet")) > 0 || format() != "{\"version\":1}\n" {
-		t.Fatalf("before it is told: %v, format %s", err, format())
+		t.Fatalf("Archive with conversion off: error %v, format %s; want no error, no packs and version 1", err, format())
 	}
 
 	before := must.Get(collect.VerifyStore(a.dir, verifier()))
 	a.archive(t, 0)
 	if after := must.Get(collect.VerifyStore(a.dir, verifier())); fmt.Sprint(after) != fmt.Sprint(before) ||
 		len(a.files(t, ".segment")) != 1 || format() != "{\"version\":2}\n" {
-		t.Fatalf("converted: %+v, was %+v; format %s, files %v", after, before, format(), a.files(t, ".segment"))
+		t.Fatalf("after conversion: report = %+v, want %+v; format = %s, want version 2; segments = %v, want one",
+			after, before, format(), a.files(t, ".segment"))
 	}
 
 	// Turn conversion off again, as happens when a snapshot from before it was enabled is restored. The node
@@ -97,7 +98,7 @@ func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
 
 	a.holds(t, "after a restart", 0, 400)
 	if open := a.files(t, ".segment"); len(open) != 1 || must.Get(os.Stat(open[0])).Size() > 500 {
-		t.Errorf("the last segment of a node that has ended is not converted: %v", open)
+		t.Errorf("segments = %v, want one of at most 500 bytes: the stopped node's last segment should be converted", open)
 	}
 
 	a.Close()
@@ -108,7 +109,7 @@ func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
 		}
 	}
 	if found != 400 {
-		t.Errorf("%d records are read offline", found)
+		t.Errorf("ReadStore returned %d records, want 400", found)
 	}
 }
 
@@ -156,7 +157,8 @@ func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
 	}
 
 	if fails < 6 || len(a.files(t, ".segment")) != 1 {
-		t.Errorf("%d failures; segments: %v", fails-1, a.files(t, ".segment"))
+		t.Errorf("injected %d failures and left the segments %v, want at least 5 failures and one segment",
+			fails-1, a.files(t, ".segment"))
 	}
 }
 
@@ -182,7 +184,7 @@ func TestASegmentStaysIfItsPackDiffers(t *testing.T) {
 	a.convert.Store(true)
 
 	if err := a.Archive(t.Context()); err == nil || len(a.files(t, ".parquet")) > 0 {
-		t.Errorf("%v, with packs %v", err, a.files(t, ".parquet"))
+		t.Errorf("Archive: error %v, packs %v; want an error and no packs", err, a.files(t, ".parquet"))
 	}
 	a.holds(t, "afterwards", 0, 150)
 }
@@ -227,14 +229,16 @@ func TestRecordsAreFoundFollowedAndExportedWhileTheyAreConverted(t *testing.T) {
 		w.send(t, a.Aggregator, sent, sent+100)
 		if got := entries(t, a.Aggregator, collect.Filter{Route: "billing", Newest: true, Limit: 150}); len(got) != 150 ||
 			got[0].Matches != uint64(sent+100) || got[0].Record.Path != fmt.Sprint(sent-50) {
-			t.Errorf("with %d records, the newest are %v", sent+100, brief(got))
+			t.Errorf("after %d records, the search for the newest returned %v; want the last 150 and the total as the match count",
+				sent+100, brief(got))
 		}
 		step.Wait()
 	}
 
 	group.Wait()
 	if done(); !slices.Equal(followed, numbers(0, records)) || !slices.Equal(exported, followed) {
-		t.Errorf("%d records were followed and %d exported, of %d", len(followed), len(exported), records)
+		t.Errorf("followed %d records and exported %d, want all %d in order from both",
+			len(followed), len(exported), records)
 	}
 }
 
@@ -259,18 +263,20 @@ func TestRetentionDeletesPacksAndWhatTheIndexHasOfThem(t *testing.T) {
 	a.archive(t, 0)
 	packs := len(a.files(t, ".parquet"))
 	if a.reopen(t); !named() {
-		t.Fatal("the index does not name the user")
+		t.Fatal("the index does not contain the user before the deletion, want it to")
 	}
 
 	if err := a.DeleteOld(); err != nil || len(a.files(t, ".parquet")) != packs-len(old) {
-		t.Fatalf("%v; %d of %d packs are left", err, len(a.files(t, ".parquet")), packs)
+		t.Fatalf("DeleteOld: error %v, %d of %d packs left; want the 3 expired packs deleted",
+			err, len(a.files(t, ".parquet")), packs)
 	}
 	first := int(entries(t, a.Aggregator, collect.Filter{Limit: 1})[0].ID.Seq)
 	a.holds(t, "after the deletion", first, 1100)
 
 	a.archive(t, 0) // updates the index at once, because it was written before the restart
 	if a.archive(t, 2*time.Minute); named() || first < 200 {
-		t.Errorf("the index still names the user of a deleted record, or too little is deleted: %d", first)
+		t.Errorf("first remaining record = %d, want at least 200 and the deleted record's user removed from the index",
+			first)
 	}
 
 	a.reopen(t)
@@ -291,7 +297,7 @@ func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
 	}
 
 	if check, err := honest.CheckIndex(t.Context(), nil); err != nil || check.Checked != 1 || check.Wrong != nil {
-		t.Fatalf("a right index: %+v, %v", check, err)
+		t.Fatalf("CheckIndex with a correct index = %+v, %v; want 1 pack checked and none wrong", check, err)
 	}
 
 	if err := os.Rename(other.files(t, ".index")[0], honest.files(t, ".index")[0]); err != nil {
@@ -299,17 +305,18 @@ func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
 	}
 	honest.reopen(t)
 	if n := len(paths(t, honest.Aggregator, collect.Filter{User: "ana@example.com"})); n != 49 {
-		t.Fatalf("the wrong index hides nothing: %d records", n)
+		t.Fatalf("search with the wrong index found %d records, want 49 (one hidden)", n)
 	}
 
 	if p := fullCheck(t, honest).Prove(t.Context()); p.OK || len(p.Searches) != 1 || len(p.Searches[0].Wrong) != 1 {
-		t.Fatalf("the wrong index: %v: %+v", p.Err, p.Searches)
+		t.Fatalf("full check with the wrong index: error %v, searches %+v; want a failure with one wrong entry",
+			p.Err, p.Searches)
 	}
 
 	honest.holds(t, "without the wrong index", 0, 50)
 	honest.archive(t, 0)
 	if check, err := honest.CheckIndex(t.Context(), nil); err != nil || check.Checked != 1 || check.Wrong != nil {
-		t.Errorf("the new index: %+v, %v", check, err)
+		t.Errorf("CheckIndex after the rebuild = %+v, %v; want 1 pack checked and none wrong", check, err)
 	}
 }
 
@@ -335,6 +342,6 @@ func TestLastOpenedKnowsNothingBeforeADeletion(t *testing.T) {
 	a.archive(t, 0)
 
 	if _, since, err := a.LastOpened(t.Context(), "", ""); err != nil || time.Since(since) > time.Hour {
-		t.Errorf("the log is said to be whole since %s: %v", since, err)
+		t.Errorf("LastOpened reports the log as complete since %s, error %v; want a time within the last hour", since, err)
 	}
 }

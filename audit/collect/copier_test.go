@@ -37,7 +37,7 @@ func TestAggregatorsCopyWhatTheyLack(t *testing.T) {
 	toB.settle(t)
 	runs, fetches := toA.runs.Load(), toA.fetches.Load()
 	if toA.settle(t); toA.runs.Load() != runs || toA.fetches.Load() != fetches {
-		t.Error("runs are listed or fetched, although nothing is new")
+		t.Error("the copier listed or fetched runs although the peer has no new records, want neither")
 	}
 
 	for next := uint64(70); next <= 80; next += 10 {
@@ -46,7 +46,7 @@ func TestAggregatorsCopyWhatTheyLack(t *testing.T) {
 		b.proves(t, next)
 	}
 	if got := b.metric("copied_records_total"); got != 50 {
-		t.Errorf("b has copied %v records, want the 50 that it lacked", got)
+		t.Errorf("copied_records_total of b = %v, want the 50 records that it lacked", got)
 	}
 
 	a.end()
@@ -72,13 +72,14 @@ func TestCopiesAreFoundAndCountedApart(t *testing.T) {
 			last = must.Get(e, err)
 		}
 		if last.ID.Seq != 39 || last.Matches != 40 || last.Copies != 30 {
-			t.Errorf("the newest is %d of %d, with %d copies", last.ID.Seq, last.Matches, last.Copies)
+			t.Errorf("newest record = %d, with %d matches and %d copies; want 39, 40 and 30",
+				last.ID.Seq, last.Matches, last.Copies)
 		}
 		for copies, size := range map[bool]uint64{false: 10, true: 40} {
 			sum := must.Get(b.Summarize(t.Context(),
 				&iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"key1"}, Copies: copies}))
 			if got := must.Get(audit.Peek(sum.Checkpoints["n1"])).Size; got != size {
-				t.Errorf("copies %v: the summary ends at record %d, want %d", copies, got, size)
+				t.Errorf("Summarize with Copies=%v ends at record %d, want %d", copies, got, size)
 			}
 		}
 		b.proves(t, 40)
@@ -90,7 +91,7 @@ func TestCopiesAreFoundAndCountedApart(t *testing.T) {
 	b.take(t, written(t, run+1, 10, "next ", nil)) // the next run is exported only after all of the first run
 	eventually(t, "the next run is exported", func() bool { return slices.Contains(exported.paths("n1"), "next 9") })
 	if got := exported.paths("n1"); slices.Contains(got, "10") || !slices.Contains(got, "9") {
-		t.Errorf("exported %v, want no copy", got)
+		t.Errorf("exported paths = %v, want the aggregator's own records and no copies", got)
 	}
 }
 
@@ -103,7 +104,7 @@ func TestCopiesOfOldRecordsAreNotPackedWhileMoreMayCome(t *testing.T) {
 
 	err := b.Archive(t.Context())
 	if packs := must.Get(filepath.Glob(filepath.Join(b.dir, "archive", "day=*"))); err != nil || len(packs) > 0 {
-		t.Errorf("packs %v, %v", packs, err)
+		t.Errorf("Archive created the packs %v with error %v, want no packs and no error", packs, err)
 	}
 }
 
@@ -129,7 +130,7 @@ func TestAnAggregatorWithAnOldDiskGetsItsOwnRecordsBack(t *testing.T) {
 	position := must.Get(toA.ListRanges(t.Context(), nil)).Position
 	list := must.Get(a.copier.ListRanges(t.Context(), &iapmeshv1.ListRangesRequest{Position: position}))
 	if len(list.Runs) != 1 {
-		t.Errorf("a position from before the restart lists %v", list)
+		t.Errorf("ListRanges with a position from before the restart = %v, want one run", list)
 	}
 }
 
@@ -192,12 +193,12 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 			b.ahead.Store(int64(time.Minute))
 			liar.settle(t)
 			if behind := b.copier.Behind(); len(behind) != 1 || behind[0].Err == nil {
-				t.Errorf("behind: %v", behind)
+				t.Errorf("Behind() = %v, want one peer with an error", behind)
 			}
 
 			b.from(t, &link{peer: honest})
 			b.proves(t, 30)
-			eventually(t, "nothing is lacking", func() bool { return len(b.copier.Behind()) == 0 })
+			eventually(t, "the copier is no longer behind any peer", func() bool { return len(b.copier.Behind()) == 0 })
 		})
 	}
 }
@@ -227,10 +228,10 @@ func TestDamageOnThePeersDiskHoldsUpNothingElse(t *testing.T) {
 	b.ahead.Store(int64(time.Minute))
 	toA.settle(t)
 	if behind := b.copier.Behind(); len(behind) != 1 || !strings.Contains(behind[0].Err.Error(), "damaged") {
-		t.Errorf("behind: %v", behind)
+		t.Errorf("Behind() = %v, want one peer with an error about damaged records", behind)
 	}
 	if lag, refused := b.metric("copy_lag_seconds"), b.metric("copies_refused_total"); lag < 60 || refused < 1 {
-		t.Errorf("lag %v s, %v parts refused", lag, refused)
+		t.Errorf("copy lag = %v s and refused copies = %v, want at least 60 s and at least 1", lag, refused)
 	}
 }
 
@@ -246,12 +247,13 @@ func TestARevokedAggregatorGetsNoMoreCopies(t *testing.T) {
 		answer := &fetching{ctx: t.Context()}
 		err := fault.FromStatus(a.copier.FetchRanges(req, answer))
 		if !fault.Is(err, fault.Denied) || len(answer.messages) != want {
-			t.Errorf("admitted %d times: %d messages, %v", admitted, len(answer.messages), err)
+			t.Errorf("FetchRanges revoked after %d authorizations: got %d messages and error %v, want %d and Denied",
+				admitted, len(answer.messages), err, want)
 		}
 	}
 
 	if _, err := a.copier.ListRanges(t.Context(), nil); !fault.Is(fault.FromStatus(err), fault.Denied) {
-		t.Errorf("list: %v", err)
+		t.Errorf("ListRanges after the revocation: got error %v, want Denied", err)
 	}
 }
 
@@ -282,7 +284,7 @@ func TestCopiesExpireWithTheirRecords(t *testing.T) {
 		wanted += must.Get(os.Stat(file)).Size()
 	}
 	if got := toA.bytes.Load(); got > wanted+1000 {
-		t.Errorf("%d bytes were fetched for %d and a marker", got, wanted)
+		t.Errorf("fetched %d bytes, want only the %d bytes of unexpired records plus a deletion marker", got, wanted)
 	}
 
 	b.archive(t)
@@ -293,7 +295,7 @@ func TestCopiesExpireWithTheirRecords(t *testing.T) {
 	b.end()
 	b = startCopying(t, "agg-b", b.dir, retention{})
 	if toA = b.from(t, &link{peer: a}); toA.fetches.Load() > 0 {
-		t.Error("what was deleted is fetched again")
+		t.Error("the copier fetched deleted records again after a restart, want no fetches")
 	}
 }
 
@@ -349,7 +351,7 @@ func FuzzCopy(f *testing.F) {
 		b.from(t, &link{peer: a, instead: messages(frames)})
 		for _, finding := range prove(t, b.server).Findings() {
 			if finding.Alarming() && !finding.Absent() {
-				t.Error(finding)
+				t.Errorf("invalid data from the peer was stored: verification found %v", finding)
 			}
 		}
 	})

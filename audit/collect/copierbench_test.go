@@ -35,7 +35,7 @@ func BenchmarkCopy(b *testing.B) {
 		fresh := startCopying(b, "agg-b", b.TempDir(), retention{})
 		defer fresh.end()
 		if fresh.from(b, &link{peer: a}); fresh.metric("copied_records_total") != records {
-			b.Fatal("not all were copied")
+			b.Fatal("the copier did not copy all records")
 		}
 	})
 

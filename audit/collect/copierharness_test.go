@@ -194,7 +194,7 @@ func (c *copying) from(t testing.TB, l *link) *link {
 func (l *link) settle(t testing.TB) *link {
 	t.Helper()
 	until := l.lists.Load() + 3
-	eventually(t, "a comparison", func() bool { return l.lists.Load() >= until })
+	eventually(t, "the copier has finished a comparison with its peer", func() bool { return l.lists.Load() >= until })
 	return l
 }
 
@@ -216,7 +216,7 @@ func (c *copying) take(t testing.TB, s stretch) {
 	}
 
 	if _, acks, err := say(c.Aggregator, "n1", in...); len(acks) != checkpoints {
-		t.Fatalf("%d of %d checkpoints are acknowledged: %v", len(acks), checkpoints, err)
+		t.Fatalf("acknowledged checkpoints = %d, want %d; error: %v", len(acks), checkpoints, err)
 	}
 }
 
@@ -228,7 +228,7 @@ func (c *copying) archive(t testing.TB) {
 		t.Fatal(err)
 	}
 	if len(must.Get(filepath.Glob(filepath.Join(c.dir, "archive", "*", "*", "*.parquet")))) == 0 {
-		t.Fatal("no pack was made")
+		t.Fatal("Archive created no pack, want at least one")
 	}
 }
 
@@ -250,7 +250,7 @@ func (c *copying) proves(t testing.TB, records uint64, kinds ...audit.FindingKin
 	}
 
 	if proved != records || !slices.Equal(found, kinds) {
-		t.Errorf("%d records are proved, with %v; want %d, with %v", proved, report.Findings(), records, kinds)
+		t.Errorf("proved %d records with the findings %v, want %d with %v", proved, report.Findings(), records, kinds)
 	}
 }
 

@@ -23,7 +23,7 @@ func once(t *testing.T, a *collect.Aggregator, want []string) {
 	slices.Sort(got)
 	want = slices.Sorted(slices.Values(want))
 	if !slices.Equal(got, want) {
-		t.Errorf("stored %v, want %v", got, want)
+		t.Errorf("stored decisions = %v, want %v", got, want)
 	}
 }
 
@@ -38,7 +38,7 @@ func TestANodeGoesOnFromAnOlderCopy(t *testing.T) {
 	n.append(t, decisions(0, 100)...)
 
 	var copied string
-	eventually(t, "copied while no file was renamed", func() bool {
+	eventually(t, "the spool has been copied without a concurrent rename", func() bool {
 		copied = t.TempDir()
 		return exec.CommandContext(t.Context(), "cp", "-a", dir+"/.", copied).Run() == nil
 	})
@@ -48,16 +48,16 @@ func TestANodeGoesOnFromAnOlderCopy(t *testing.T) {
 	}
 
 	n.append(t, decisions(100, 200)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
 
 	n = start(t, "n1", copied, current)
 	n.append(t, decisions(200, 300)...)
-	eventually(t, "all acknowledged, the copy's records too", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records, including the copied ones, are acknowledged", func() bool { return n.Depth() == 0 })
 
 	once(t, agg.Aggregator, numbers(0, 300))
 	if r := prove(t, agg); !r.OK() {
-		t.Errorf("%+v", r.Findings())
+		t.Errorf("verification failed with the findings %+v", r.Findings())
 	}
 }
 
@@ -81,7 +81,7 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 	})
 
 	n.append(t, decisions(0, 10)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	current.Swap(nil).stop()
 	n.append(t, decisions(10, 20)...)
 
@@ -106,18 +106,18 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 	agg := serve(t, store)
 	if _, answers, err := say(agg.Aggregator, "n1", other.framesMessage(),
 		other.note(t, "n1")); len(answers) != 1 || answers[0].GetAck() == nil {
-		t.Fatalf("the other's records: %v, %v", answers, err)
+		t.Fatalf("shipping the other process's records: replies %v, error %v; want one acknowledgement", answers, err)
 	}
 
 	current.Store(agg)
 	n.append(t, decisions(20, 30)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(30, 40)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	once(t, agg.Aggregator, append(numbers(0, 40), numbers(100, 105)...))
 	if r := prove(t, agg); !r.OK() {
-		t.Errorf("%+v", r.Findings())
+		t.Errorf("verification failed with the findings %+v", r.Findings())
 	}
 }
 
@@ -127,7 +127,7 @@ func bodies(t *testing.T, dir string, count int) (all [][]byte) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, "*.segment"))
 	if err != nil || len(files) == 0 {
-		t.Fatalf("segments: %v, %v", files, err)
+		t.Fatalf("segment files = %v, error %v; want at least one file", files, err)
 	}
 	data, err := os.ReadFile(files[0])
 	if err != nil {

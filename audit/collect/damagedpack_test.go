@@ -34,7 +34,8 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 			exporter := must.Get(a.NewExporter("siem", r.send))
 			for range 2 {
 				if err := exporter.Pass(t.Context()); !names(err, path) {
-					t.Fatalf("%d records are sent, with %v", len(r.taken), err)
+					t.Fatalf("export sent %d records with error %v, want Unavailable with the damaged pack's name",
+						len(r.taken), err)
 				}
 			}
 
@@ -42,7 +43,7 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 				t.Fatal(err)
 			}
 			if err := exporter.Pass(t.Context()); err != nil || !slices.Equal(r.paths("n1"), numbers(0, 150)) {
-				t.Errorf("with the pack from a backup: %v, %v", r.paths("n1"), err)
+				t.Errorf("export after the pack was restored: paths %v, error %v; want 0 to 149", r.paths("n1"), err)
 			}
 
 			// Without a backup, the error advises removing the file and restarting. Check that this advice works.
@@ -51,7 +52,7 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 				t.Fatal(err)
 			}
 			if err := must.Get(a.NewExporter("other", r.send)).Pass(t.Context()); !names(err, path) {
-				t.Fatal(err)
+				t.Fatalf("export with the damaged pack: got error %v, want Unavailable with the pack's name", err)
 			}
 
 			if err := os.RemoveAll(path); err != nil {
@@ -60,7 +61,7 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 			a.reopen(t)
 			err := must.Get(a.NewExporter("other", r.send)).Pass(t.Context())
 			if err != nil || !slices.Contains(r.paths("n1"), "149") {
-				t.Errorf("without the pack: %v, %v", r.paths("n1"), err)
+				t.Errorf("export after the pack was removed: paths %v, error %v; want it to reach record 149", r.paths("n1"), err)
 			}
 		})
 	}
@@ -86,7 +87,8 @@ func TestAnOfflineReadEndsWithTheNameOfADamagedPack(t *testing.T) {
 			}
 		}
 		if last != "149" || !names(failure, path) {
-			t.Errorf("%s: it ends with record %q and %v", name, last, failure)
+			t.Errorf("%s: ReadStore ended with record %q and error %v, want record 149 and Unavailable with the pack's name",
+				name, last, failure)
 		}
 	}
 }

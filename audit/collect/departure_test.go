@@ -90,7 +90,7 @@ func TestAnAggregatorLeavesOnlyIfOthersHaveItsRecords(t *testing.T) {
 				err := d.Check(t.Context())
 				if tc.refusal == "" && err != nil ||
 					tc.refusal != "" && (!fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), tc.refusal)) {
-					t.Errorf("got %v, want %q", err, tc.refusal)
+					t.Errorf("Departure.Check: got error %v, want %q", err, tc.refusal)
 				}
 			})
 		})
@@ -111,7 +111,7 @@ func TestAnAggregatorThatStopsHandsOverItsLastRecords(t *testing.T) {
 		began := time.Now()
 		stopping.copier.HandOver(t.Context())
 		if took := time.Since(began); took > time.Second {
-			t.Errorf("it has waited for %v", took)
+			t.Errorf("HandOver took %v, want at most 1s", took)
 		}
 		staying.proves(t, 40)
 
@@ -119,7 +119,7 @@ func TestAnAggregatorThatStopsHandsOverItsLastRecords(t *testing.T) {
 		_, _, err := say(stopping.Aggregator, "n1", &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{
 			Frames: &iapmeshv1.ShipFrames{Run: next.Run.String(), Frames: audit.AppendFrame(nil, next)}}})
 		if err == nil || !strings.Contains(err.Error(), "this aggregator is shutting down") {
-			t.Errorf("it takes more records: %v", err)
+			t.Errorf("shipping after HandOver: got error %v, want \"this aggregator is shutting down\"", err)
 		}
 	})
 }

@@ -100,13 +100,13 @@ func TestAProofIsCompleteOnlyIfItReachesAKnownEnd(t *testing.T) {
 			check := checkEnding(tc.held, tc.state, tc.end)
 			p, complete := check.Prove(t.Context()), tc.lost == "" && tc.open == ""
 			if p.OK != complete || p.Complete != complete || ranges(p.OpenLosses()) != tc.lost || reasons(p) != tc.open {
-				t.Fatalf("ok %v, complete %v, lost %q, open ends %v: %v", p.OK, p.Complete, ranges(p.OpenLosses()),
-					p.OpenEnds, p.Err)
+				t.Fatalf("OK = %v, Complete = %v, lost = %q, open ends = %v, error %v; want OK and Complete = %v, lost = %q, reason %q",
+					p.OK, p.Complete, ranges(p.OpenLosses()), p.OpenEnds, p.Err, complete, tc.lost, tc.open)
 			}
 
 			check.Accepted = accept(p)
 			if p = check.Prove(t.Context()); p.Complete != (complete || tc.lost != "") {
-				t.Errorf("after the acceptance of %q: complete %v: %v", tc.lost, p.Complete, p.Err)
+				t.Errorf("after accepting the loss %q: Complete = %v, want the opposite; error: %v", tc.lost, p.Complete, p.Err)
 			}
 		})
 	}
@@ -138,19 +138,21 @@ func TestOnlyTheUnreportedEndOfANodeThatLeftByRuleFailsNothing(t *testing.T) {
 			check.Nodes[0].Reason = keyring.ReasonLeaveAfter
 			p := check.Prove(t.Context())
 			if p.OK != tc.passes || p.Complete || reasons(p) != collect.EndGone || p.OpenEnds[0].ByRule != tc.passes {
-				t.Fatalf("ok %v, complete %v, open ends %+v: %v", p.OK, p.Complete, p.OpenEnds, p.Err)
+				t.Fatalf("OK = %v, Complete = %v, open ends = %+v, error %v; want an incomplete proof with EndGone, and OK and ByRule = %v",
+					p.OK, p.Complete, p.OpenEnds, p.Err, tc.passes)
 			}
 
 			accepted := *check
 			accepted.Accepted = accept(p)
 			if p := accepted.Prove(t.Context()); !p.Complete {
-				t.Errorf("after an acceptance: %v, %v", p.OpenEnds, p.Err)
+				t.Errorf("proof is incomplete after the loss was accepted, want complete; open ends %v, error %v",
+					p.OpenEnds, p.Err)
 			}
 
 			check.Nodes = append(check.Nodes, aggregatorNode("not-asked"))
 			synctest.Test(t, func(t *testing.T) {
 				if p := check.Prove(t.Context()); p.OK != tc.passes {
-					t.Errorf("with one aggregator of two: ok %v: %v", p.OK, p.Err)
+					t.Errorf("with one of two aggregators queried: OK = %v, want %v; error: %v", p.OK, tc.passes, p.Err)
 				}
 			})
 		})
@@ -163,7 +165,7 @@ func TestAnAcceptedUnknownEndCoversNoStoredRecord(t *testing.T) {
 	check := checkEnding(a.part(0, 30), nodeRevoked, nil)
 	check.Accepted = accept(checkEnding(a, nodeRevoked, nil).Prove(t.Context()))
 	if p := check.Prove(t.Context()); p.OK || ranges(p.OpenLosses()) != "5:30-5:50" {
-		t.Errorf("lost %q: %v", ranges(p.OpenLosses()), p.Err)
+		t.Errorf("lost ranges = %q, error %v; want a failure with 5:30-5:50 lost", ranges(p.OpenLosses()), p.Err)
 	}
 }
 
@@ -172,12 +174,12 @@ func TestACheckFromBookmarksMissesNoEnd(t *testing.T) {
 	a, _, _ := threeRuns(t)
 	file := filepath.Join(t.TempDir(), "verified.json")
 	if p := continued(t, checkEnding(a.part(0, 20), nodeActive, fresh(heardEnd(5, 20, 20))), file); !p.Complete {
-		t.Fatal(p.Err)
+		t.Fatalf("the first proof is incomplete: %v", p.Err)
 	}
 
 	p := continued(t, checkEnding(a.part(0, 30), nodeActive, fresh(heardEnd(5, 50, 50))), file)
 	if p.OK || ranges(p.OpenLosses()) != "5:30-5:50" {
-		t.Errorf("lost %q: %v", ranges(p.OpenLosses()), p.Err)
+		t.Errorf("lost ranges = %q, error %v; want a failure with 5:30-5:50 lost", ranges(p.OpenLosses()), p.Err)
 	}
 }
 
@@ -189,13 +191,15 @@ func TestTheEndOfAnOlderReleaseIsNamedAndFailsNothing(t *testing.T) {
 		check.Nodes[0].Features = nil
 		p := check.Prove(t.Context())
 		if !p.OK || p.Complete || reasons(p) != collect.EndOlderRelease {
-			t.Errorf("%v: ok %v, complete %v, open ends %v: %v", state, p.OK, p.Complete, p.OpenEnds, p.Err)
+			t.Errorf("node state %v: OK = %v, Complete = %v, open ends = %v, error %v; want OK but incomplete, with EndOlderRelease",
+				state, p.OK, p.Complete, p.OpenEnds, p.Err)
 		}
 
 		accepted := *check
 		accepted.Accepted = accept(p)
 		if accepted.Prove(t.Context()).Complete != (state == nodeLeft) {
-			t.Errorf("%v: only the end of a node that is gone can be accepted, got %v", state, accepted.Accepted)
+			t.Errorf("node state %v: after accepting %v, want the proof complete only if the node has left",
+				state, accepted.Accepted)
 		}
 	}
 }
@@ -222,7 +226,8 @@ func TestOneAggregatorOfTwoPassesOnlyWithTheWholeLog(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			p := check.Prove(t.Context())
 			if p.OK != tc.passes || p.LossID != "" || !p.OK && !strings.Contains(p.Err.Error(), "old, which was not queried") {
-				t.Errorf("%s: ok %v, loss %q: %v", name, p.OK, p.LossID, p.Err)
+				t.Errorf("%s: OK = %v, loss ID = %q, error %v; want OK = %v, no loss ID, and any error to name the unqueried aggregator",
+					name, p.OK, p.LossID, p.Err, tc.passes)
 			}
 		})
 	}
@@ -266,12 +271,14 @@ func TestAwaitEndsWaitsForWhatWasWrittenBeforeIt(t *testing.T) {
 					Nodes: []*iapmeshv1.NodeStatus{s, {Node: agg}}}, nil
 			})
 			if err != nil || tc.calls != 0 && calls != tc.calls {
-				t.Errorf("%s: %d calls: %v", name, calls, err)
+				t.Errorf("%s: AwaitEnds made %d status calls and returned %v, want no error and %d calls (0 means any)",
+					name, calls, err, tc.calls)
 			}
 		})
 
 		if p := check.Prove(t.Context()); p.Complete != (tc.open == "") || reasons(p) != tc.open {
-			t.Errorf("%s: complete %v, open ends %v: %v", name, p.Complete, p.OpenEnds, p.Err)
+			t.Errorf("%s: Complete = %v, open ends = %v, error %v; want the open end reason %q, and complete only without one",
+				name, p.Complete, p.OpenEnds, p.Err, tc.open)
 		}
 	}
 }
@@ -306,11 +313,12 @@ func TestAwaitEndsWaitsForTheFinalReportOfADeletedNode(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			began := time.Now()
 			if err := check.AwaitEnds(t.Context(), status); err != nil || time.Since(began) != tc.waits {
-				t.Errorf("%s: waited %s, want %s: %v", name, time.Since(began), tc.waits, err)
+				t.Errorf("%s: AwaitEnds waited %s, want %s; error: %v", name, time.Since(began), tc.waits, err)
 			}
 		})
 		if p := check.Prove(t.Context()); p.OK != (tc.closesAfter > 0) {
-			t.Errorf("%s: ok %v, open ends %v: %v", name, p.OK, p.OpenEnds, p.Err)
+			t.Errorf("%s: OK = %v, open ends = %v, error %v; want OK only if the node closed its log",
+				name, p.OK, p.OpenEnds, p.Err)
 		}
 	}
 }
@@ -331,14 +339,14 @@ func TestAProofReadsTheBucketAndNotItsCache(t *testing.T) {
 			check := checkOf(iapmeshv1.NewAuditServiceClient(listen(t, m.Aggregator).dial(t)))
 			check.Nodes[0].ProvisioningKey, check.Nodes[0].AuditLogEnd = "key-n1", heardEnd(s.log.run, 600, 600)
 			if p := check.Prove(t.Context()); !p.OK {
-				t.Fatal(p.Err, p.Runs)
+				t.Fatalf("verification of the intact bucket failed: %v; runs: %v", p.Err, p.Runs)
 			}
 
 			packs := s.objects(".parquet")
 			last := packs[len(packs)-1]
 			damage(s, last.Name, last.Size)
 			if p := check.Prove(t.Context()); p.LossID == "" {
-				t.Errorf("no loss is found: %v", p.Err)
+				t.Errorf("Prove found no loss after the pack was damaged, want a loss ID; error: %v", p.Err)
 			}
 		})
 	}

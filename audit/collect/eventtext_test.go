@@ -35,7 +35,7 @@ func TestEventsAreFoundByTheirText(t *testing.T) {
 		if stored == "packs" {
 			a.archive(t, 48*time.Hour)
 			if len(a.files(t, ".parquet")) == 0 {
-				t.Fatal("there is no pack")
+				t.Fatal("Archive created no pack, want at least one")
 			}
 		}
 
@@ -55,21 +55,21 @@ func TestEventsAreFoundByTheirText(t *testing.T) {
 			var got []uint64
 			for _, e := range entries(t, a.Aggregator, collect.Filter{Kind: collect.Events, Text: text, Newest: true, Limit: 9}) {
 				if got = append(got, e.ID.Seq); e.Matches != uint64(len(want)) {
-					t.Errorf("%s, %q: %d matches", stored, text, e.Matches)
+					t.Errorf("%s, search for %q: match count = %d, want %d", stored, text, e.Matches, len(want))
 				}
 			}
 			if !slices.Equal(got, want) {
-				t.Errorf("%s, %q: records %v, want %v", stored, text, got, want)
+				t.Errorf("%s, search for %q: records = %v, want %v", stored, text, got, want)
 			}
 		}
 
 		if got := entries(t, a.Aggregator, collect.Filter{Kind: collect.Events, Text: "invoices", User: "okta/bob"}); len(got) != 1 {
-			t.Errorf("%s: %d records of bob", stored, len(got))
+			t.Errorf("%s: search for invoices by bob found %d records, want 1", stored, len(got))
 		}
 
 		first := entries(t, a.Aggregator, collect.Filter{Kind: collect.Events, FirstEvents: true, Newest: true, Limit: 9})
 		if len(first) != 1 || first[0].ID.Seq != 0 || first[0].Matches != 1 {
-			t.Errorf("%s: the first events are %v", stored, first)
+			t.Errorf("%s: FirstEvents search = %v, want record 0 as the only match", stored, first)
 		}
 	}
 }

@@ -74,7 +74,7 @@ func export(t *testing.T, a *collect.Aggregator, send func(context.Context, []co
 	var running sync.WaitGroup
 	running.Go(func() {
 		if err := e.Run(ctx); !errors.Is(err, context.Canceled) {
-			t.Errorf("the exporter ended: %v", err)
+			t.Errorf("exporter stopped with error %v, want context.Canceled", err)
 		}
 	})
 	stop = func() { cancel(); running.Wait() }
@@ -94,29 +94,29 @@ func TestExportGoesOnAfterTheReceiverFailed(t *testing.T) {
 
 	r := &receiver{failing: true}
 	stop := export(t, agg.Aggregator, r.send)
-	eventually(t, "two attempts", func() bool { return r.attempts() >= 2 })
+	eventually(t, "the exporter has made two attempts", func() bool { return r.attempts() >= 2 })
 	n2.append(t, decisions(0, 10)...)
-	eventually(t, "all acknowledged meanwhile", func() bool { return n1.Depth()+n2.Depth() == 0 })
+	eventually(t, "all records are acknowledged although the export fails", func() bool { return n1.Depth()+n2.Depth() == 0 })
 
 	r.fail(false)
-	eventually(t, "all of n2", func() bool { return slices.Equal(r.paths("n2"), numbers(0, 10)) })
-	eventually(t, "all of n1", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1200)) })
+	eventually(t, "all records of n2 are exported", func() bool { return slices.Equal(r.paths("n2"), numbers(0, 10)) })
+	eventually(t, "all records of n1 are exported", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1200)) })
 
 	// A restarted node begins a new run, and a restarted exporter resumes where it stopped.
 	stop()
 	n1.stop()
 	n1 = start(t, "n1", spool, current)
 	n1.append(t, decisions(1200, 1300)...)
-	eventually(t, "all acknowledged", func() bool { return n1.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n1.Depth() == 0 })
 
 	agg.stop()
 	agg = serve(t, dir)
 	running.Store(agg)
 	export(t, agg.Aggregator, r.send)
 	n1.append(t, decisions(1300, 1310)...)
-	eventually(t, "all of n1, each once", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1310)) })
+	eventually(t, "every record of n1 is exported exactly once", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1310)) })
 	if got := r.paths("n2"); !slices.Equal(got, numbers(0, 10)) {
-		t.Errorf("n2: %v", got)
+		t.Errorf("exported paths of n2 = %v, want 0 to 9, each once", got)
 	}
 }
 
@@ -128,7 +128,7 @@ func TestAKilledAggregatorExportsEveryRecord(t *testing.T) {
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 1200)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	var before receiver
 	over := make(chan struct{})
@@ -147,15 +147,15 @@ func TestAKilledAggregatorExportsEveryRecord(t *testing.T) {
 	<-over
 	var after receiver
 	export(t, open(t, killed), after.send)
-	eventually(t, "the last record", func() bool { return slices.Contains(after.paths("n1"), "1199") })
+	eventually(t, "the last record is exported", func() bool { return slices.Contains(after.paths("n1"), "1199") })
 
 	first, second := before.paths("n1"), after.paths("n1")
 	if len(first) == 0 || len(second) == 1200 || !slices.Contains(second, first[len(first)-1]) {
-		t.Errorf("%d records before and %d after: want the unacknowledged batch again, and no older one",
+		t.Errorf("exported %d records before the kill and %d after, want the unacknowledged batch resent but no older batch",
 			len(first), len(second))
 	}
 	if all := slices.Compact(slices.Sorted(slices.Values(append(first, second...)))); len(all) != 1200 {
-		t.Errorf("%d different records, want 1200", len(all))
+		t.Errorf("distinct exported records = %d, want 1200", len(all))
 	}
 }
 
@@ -172,7 +172,7 @@ func TestExportLimitsTheSizeOfABatch(t *testing.T) {
 	}
 
 	n.append(t, records...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	var sent, largest atomic.Int64
 	export(t, agg.Aggregator, func(_ context.Context, entries []collect.Entry) error {
@@ -185,9 +185,9 @@ func TestExportLimitsTheSizeOfABatch(t *testing.T) {
 		return nil
 	})
 
-	eventually(t, "all are sent", func() bool { return sent.Load() == 491 }) // includes the run's start record
+	eventually(t, "all records are exported", func() bool { return sent.Load() == 491 }) // includes the run's start record
 	if got := largest.Load(); got > 1<<20+audit.MaxBody {
-		t.Errorf("a batch has %d bytes", got)
+		t.Errorf("largest batch = %d bytes, want at most 1 MiB plus one record", got)
 	}
 }
 
@@ -197,7 +197,7 @@ func TestExportMetrics(t *testing.T) {
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 700)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
 	agg.stop()
 
@@ -231,11 +231,11 @@ func TestExportPassesADamagedPlace(t *testing.T) {
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 10)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	files, err := filepath.Glob(filepath.Join(dir, "n1", "*", "*.segment"))
 	if err != nil || len(files) != 1 {
-		t.Fatalf("%v, %v", files, err)
+		t.Fatalf("segment files = %v, error %v; want exactly one file", files, err)
 	}
 
 	data, err := os.ReadFile(files[0])
@@ -253,9 +253,9 @@ func TestExportPassesADamagedPlace(t *testing.T) {
 
 	var r receiver
 	export(t, agg.Aggregator, r.send)
-	eventually(t, "what is before it", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 10)) })
+	eventually(t, "the records before the damage are exported", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 10)) })
 	n.append(t, decisions(10, 20)...)
-	eventually(t, "what is after it", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 20)) })
+	eventually(t, "the records after the damage are exported", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 20)) })
 }
 
 func TestARecordThatAReceiverRefusesDoesNotStopTheOthers(t *testing.T) {
@@ -263,7 +263,7 @@ func TestARecordThatAReceiverRefusesDoesNotStopTheOthers(t *testing.T) {
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 20)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	var r receiver
 	var broken atomic.Bool // while true, the receiver rejects every batch
@@ -281,17 +281,17 @@ func TestARecordThatAReceiverRefusesDoesNotStopTheOthers(t *testing.T) {
 		return r.send(ctx, entries)
 	})
 
-	eventually(t, "some attempts", func() bool { return r.attempts() > 10 })
+	eventually(t, "the exporter has made more than 10 attempts", func() bool { return r.attempts() > 10 })
 	broken.Store(false)
 	taken := func() []string { return slices.Compact(slices.Sorted(slices.Values(r.paths("n1")))) }
 	want := slices.DeleteFunc(numbers(0, 20), func(path string) bool { return path == "0" || path == "13" })
 	slices.Sort(want)
-	eventually(t, "all others", func() bool { return slices.Equal(taken(), want) })
+	eventually(t, "all records except the rejected ones are exported", func() bool { return slices.Equal(taken(), want) })
 
 	n.append(t, decisions(20, 21)...) // a rejected record that is alone in its batch
-	eventually(t, "it is acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "record 20 is acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(21, 22)...)
-	eventually(t, "the one after it", func() bool { return slices.Contains(taken(), "21") })
+	eventually(t, "the record after the rejected one is exported", func() bool { return slices.Contains(taken(), "21") })
 }
 
 // Loki responds with 400 to a batch that contains an old record, and a first export starts with the oldest
@@ -305,7 +305,7 @@ func TestExportPassesRecordsThatAreTooOldForTheReceiver(t *testing.T) {
 	var oldest, refusals atomic.Int64 // oldest is the path of the oldest record that the receiver accepts
 	stores := func(from, to int) {
 		n.append(t, decisions(from, to)...)
-		eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+		eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	}
 	hasAll := func(from, to int) func() bool {
 		return func() bool {
@@ -328,14 +328,14 @@ func TestExportPassesRecordsThatAreTooOldForTheReceiver(t *testing.T) {
 
 	eventually(t, "all newer records", hasAll(1100, 2000))
 	if first := r.paths("n1")[0]; first == "1999" {
-		t.Error("the newest record came first: the receiver may refuse older ones from then on")
+		t.Error("the newest record was exported first, want an older one: the receiver may reject older records after it")
 	}
 
 	// Now all stored records are too old, including the ones that the receiver has already accepted.
 	oldest.Store(2010)
 	before := refusals.Load()
 	stores(2000, 2010)
-	eventually(t, "some attempts", func() bool { return refusals.Load() > before+6 })
+	eventually(t, "the receiver has rejected several more batches", func() bool { return refusals.Load() > before+6 })
 	stores(2010, 2020)
 	eventually(t, "the records that came later", hasAll(2010, 2020))
 }

@@ -88,7 +88,7 @@ func TestExportWithoutRecordsDoesNotStall(t *testing.T) {
 		a, r := startCopying(t, "agg-1", t.TempDir(), retention{}), &receiver{failing: true}
 		e, _ := runExporter(t, a, r.send)
 		if s := statusAfter(e, 5*time.Minute); s != (collect.ExportStatus{}) {
-			t.Errorf("got %+v", s)
+			t.Errorf("status of an idle exporter = %+v, want the zero value", s)
 		}
 	})
 }
@@ -101,18 +101,19 @@ func TestExportStallEndsWithDelivery(t *testing.T) {
 		a.take(t, all.part(0, 40))
 		e, _ := runExporter(t, a, r.send)
 		if s := statusAfter(e, 2*time.Minute); s.StalledSince.IsZero() {
-			t.Errorf("while the receiver is down: %+v", s)
+			t.Errorf("status while the receiver is down = %+v, want a stall", s)
 		}
 
 		r.fail(false)
 		if s := statusAfter(e, 5*time.Minute); s != (collect.ExportStatus{}) {
-			t.Errorf("after the receiver has returned: %+v", s)
+			t.Errorf("status after the receiver recovered = %+v, want the zero value", s)
 		}
 
 		r.fail(true)
 		a.take(t, all.part(40, 50))
 		if s := statusAfter(e, time.Minute); !s.StalledSince.IsZero() || s.Waiting != 10 {
-			t.Errorf("the idle time counts toward the next outage: %+v", s)
+			t.Errorf("status one minute into a new outage = %+v, want 10 waiting records and no stall: idle time must not count",
+				s)
 		}
 	})
 }
@@ -134,7 +135,7 @@ func TestSlowExportDoesNotStall(t *testing.T) {
 
 		for range 4 * 80 {
 			if s := statusAfter(e, time.Second); !s.StalledSince.IsZero() {
-				t.Fatalf("after %d records: %+v", accepted.Load(), s)
+				t.Fatalf("after %d accepted records: status = %+v, want no stall", accepted.Load(), s)
 			}
 		}
 		if accepted.Load() != 40 {
@@ -156,14 +157,15 @@ func TestDrainWaitsForLastRecordsUnlessExportFails(t *testing.T) {
 			r.fail(failing)
 			a.take(t, all.part(40, 50))
 			if s := statusAfter(e, 0); s.Waiting != 0 {
-				t.Errorf("records in transit count as waiting: %+v", s)
+				t.Errorf("status = %+v, want records in transit not counted as waiting", s)
 			}
 
 			began := time.Now()
 			e.Drain(t.Context())
 			stop()
 			if s := e.Status(); s.Waiting != left || time.Since(began) > 2*time.Second {
-				t.Errorf("failing=%v: %+v after %v, want %d waiting", failing, s, time.Since(began), left)
+				t.Errorf("failing=%v: status = %+v after draining for %v, want %d waiting records within 2s",
+					failing, s, time.Since(began), left)
 			}
 		})
 	}

@@ -59,7 +59,8 @@ func searchWithGaps(t *testing.T, a *archiving, req *query) (records []audit.Rec
 		reports = append(reports, strings.Join(codes, " "))
 	}})
 	if err != nil || len(reports) != 1 || !limited && matches != uint64(len(records)) {
-		t.Fatalf("%v: %d records, %d matches, reports %q: %v", req, len(records), matches, reports, err)
+		t.Fatalf("Query(%v): %d records, %d matches, coverage reports %q, error %v; want one report and, without a limit, a match for each record",
+			req, len(records), matches, reports, err)
 	}
 	return records, reports[0]
 }
@@ -154,7 +155,7 @@ func checkAnswers(t *testing.T, a *archiving, logs []*namedLog, cases []answerCa
 	check("packed")
 
 	if result := must.Get(a.CheckIndex(t.Context(), nil)); result.Checked == 0 || len(result.Wrong) > 0 {
-		t.Errorf("index check: %+v", result)
+		t.Errorf("CheckIndex = %+v, want some files checked and none wrong", result)
 	}
 }
 
@@ -299,7 +300,7 @@ func TestFollowReportsANewGap(t *testing.T) {
 	req := &query{User: "okta/1", Follow: true, ReportCoverage: true}
 	_ = a.Query(req, responseStream{ctx: ctx, each: func(r *iapmeshv1.QueryResponse) { // returns once the callback cancels ctx
 		if r.FilterVersion != auditfacts.FilterVersion {
-			t.Errorf("filter version %d", r.FilterVersion)
+			t.Errorf("filter version = %d, want auditfacts.FilterVersion", r.FilterVersion)
 		}
 		if r.Coverage == nil {
 			return

@@ -113,9 +113,9 @@ func TestASickAggregatorIsLeftForAHealthyOne(t *testing.T) {
 			})
 
 			n.append(t, decisions(0, 100)...)
-			eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+			eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 			if got := paths(t, far.Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 100)) {
-				t.Errorf("%d decisions at the healthy one", len(got))
+				t.Errorf("decisions on the healthy aggregator = %d, want 100 in order", len(got))
 			}
 		})
 	}
@@ -148,44 +148,44 @@ func TestANodeReturnsToTheNearAggregator(t *testing.T) {
 		t.Helper()
 		n.append(t, decisions(sent, sent+10)...)
 		sent += 10
-		eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+		eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	}
 
 	send()
 	if len(n.shipper.Failing()) != 0 {
-		t.Error("a short failure is reported")
+		t.Error("Failing() lists an aggregator after one brief failure, want none")
 	}
 
 	clock.Add(10)
-	eventually(t, "the near one is tried again", func() bool { return tries.Load() == 2 })
+	eventually(t, "the shipper has retried the near aggregator", func() bool { return tries.Load() == 2 })
 	send()
 	clock.Add(10)
 	send()
 	send()
 	if got := tries.Load(); got != 2 {
-		t.Errorf("tried %d times within 20 s: the second failure has to count for more than the first", got)
+		t.Errorf("connection attempts within 20 s = %d, want 2: the backoff must grow after the second failure", got)
 	}
 
 	if f := n.shipper.Failing(); len(f) != 1 || f[0].Name != "near" {
-		t.Errorf("failing: %+v", f)
+		t.Errorf("Failing() = %+v, want only the near aggregator", f)
 	}
 
 	repaired.Store(true)
 	clock.Add(10)
-	eventually(t, "the near one is tried again", func() bool { return tries.Load() == 3 })
+	eventually(t, "the shipper has retried the repaired near aggregator", func() bool { return tries.Load() == 3 })
 	atFar := paths(t, far.Aggregator, collect.Filter{})
 	send()
 	send()
 	if f := n.shipper.Failing(); len(f) != 0 {
-		t.Errorf("failing after the repair: %+v", f)
+		t.Errorf("Failing() after the repair = %+v, want none", f)
 	}
 
 	if got := append(atFar, paths(t, near.Aggregator, collect.Filter{})...); !slices.Equal(got,
 		numbers(0, sent)) {
-		t.Errorf("stored by the far one, then by the near one: %v", got)
+		t.Errorf("paths on the far aggregator, then on the near one = %v, want each record once and in order", got)
 	}
 	if r := prove(t, near, far); len(r.Findings()) != 0 {
-		t.Errorf("%+v", r)
+		t.Errorf("verification of both aggregators = %+v, want no findings", r)
 	}
 }
 
@@ -239,5 +239,5 @@ func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
 	awaitFailing("")
 
 	n.append(t, decisions(0, 10)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 }

@@ -51,7 +51,8 @@ func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
 	h := newHistory("n1", bodies...)
 	if _, answers, err := say(a, "n1", h.framesMessage(), h.note(t, "n1")); len(answers) != 1 ||
 		answers[0].GetAck().GetNextSeq() != uint64(len(bodies)) {
-		t.Fatalf("a healthy node would be stuck: %v, %v", answers, err)
+		t.Fatalf("shipping: replies %v, error %v; want all records acknowledged, or else a healthy node could get stuck",
+			answers, err)
 	}
 
 	read := func(f collect.Filter) map[string]audit.Record {
@@ -61,7 +62,8 @@ func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
 				t.Fatal(err)
 			}
 			if e.Record.Node != "n1" || e.Record.Region != "eu" {
-				t.Errorf("%s is of %s in %s", e.Record.RequestID, e.Record.Node, e.Record.Region)
+				t.Errorf("record %s is attributed to node %s in region %s, want n1 in eu",
+					e.Record.RequestID, e.Record.Node, e.Record.Region)
 			}
 			out[e.Record.RequestID] = e.Record
 		}
@@ -75,22 +77,23 @@ func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
 		"last":   audit.KindDecision, "twice": audit.KindForged,
 	} {
 		if got := all[id].Kind; got != want {
-			t.Errorf("%s is read as %q, want %q", id, got, want)
+			t.Errorf("kind of record %s = %q, want %q", id, got, want)
 		}
 	}
 	if at := all["future"].Time; at.Before(now.Add(-time.Minute)) || at.After(time.Now().Add(time.Minute)) ||
 		!strings.HasPrefix(all["future"].Detail["node_time"], "90") {
-		t.Errorf("a record of the year 9026 is read as %+v", all["future"])
+		t.Errorf("record dated 7000 years ahead = %+v, want the time of storage, with the claimed time in node_time",
+			all["future"])
 	}
 
 	if got := read(collect.Filter{Kind: audit.KindAdmin}); len(got) != 0 {
-		t.Errorf("administrators' acts by a proxy: %v", got)
+		t.Errorf("admin records from a proxy = %v, want none", got)
 	}
 	if got := read(collect.Filter{Kind: audit.KindForged}); len(got) != 3 {
-		t.Errorf("asked for what is forged: %v", got)
+		t.Errorf("forged records = %v, want 3", got)
 	}
 	if got := read(collect.Filter{From: now.Add(-time.Minute), To: now.Add(time.Hour)}); len(got) != 5 {
-		t.Errorf("of the last minute: %v", got)
+		t.Errorf("records of the last minute = %v, want 5", got)
 	}
 
 	if err := testutil.GatherAndCompare(registry, strings.NewReader(`

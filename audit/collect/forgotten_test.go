@@ -132,7 +132,7 @@ func TestLogsOfForgottenNodes(t *testing.T) {
 
 			p := check.Prove(t.Context())
 			if p.OK != (tc.want == "") || !p.OK && !strings.Contains(p.Err.Error(), tc.want) {
-				t.Fatalf("%v, want %q: %+v", p.Err, tc.want, p.Runs)
+				t.Fatalf("Prove: got error %v, want %q; runs: %+v", p.Err, tc.want, p.Runs)
 			}
 
 			for _, req := range p.AcceptRequests("restored") {
@@ -140,7 +140,8 @@ func TestLogsOfForgottenNodes(t *testing.T) {
 			}
 			for range 2 { // the second check continues from bookmarks
 				if p := check.Prove(t.Context()); p.OK == (tc.want == tampered) {
-					t.Errorf("after every acceptance: %v: %+v", p.Err, p.Runs)
+					t.Errorf("Prove after accepting all losses: got error %v, want a failure only for tampering; runs: %+v",
+						p.Err, p.Runs)
 				}
 			}
 		})

@@ -19,7 +19,7 @@ func TestANewerStoreIsLeftAlone(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := os.ReadFile(filepath.Join(dir, ".format")); string(got) != "{\"version\":1}\n" {
-		t.Errorf("a new store does not tell its format: %s, %v", got, err)
+		t.Errorf("format file of a new store = %s, error %v; want version 1", got, err)
 	}
 
 	dir = t.TempDir()
@@ -31,7 +31,7 @@ func TestANewerStoreIsLeftAlone(t *testing.T) {
 	_, err := collect.Open(collect.Config{Dir: dir, Mesh: "m", Node: "agg", Signer: audit.SignWith(key("agg")),
 		NodeKey: public, Peer: func(context.Context) (string, error) { return "n1", nil }})
 	if !errors.Is(err, fileformat.ErrNewer) {
-		t.Errorf("open: %v, want that it is newer", err)
+		t.Errorf("Open: got error %v, want ErrNewer", err)
 	}
 
 	var errRead error
@@ -39,11 +39,11 @@ func TestANewerStoreIsLeftAlone(t *testing.T) {
 		errRead = err
 	}
 	if !errors.Is(errRead, fileformat.ErrNewer) {
-		t.Errorf("read: %v, want that it is newer", errRead)
+		t.Errorf("ReadStore: got error %v, want ErrNewer", errRead)
 	}
 
 	all, err := os.ReadDir(dir)
 	if got, _ := os.ReadFile(filepath.Join(dir, ".format")); err != nil || len(all) != 1 || string(got) != newer {
-		t.Errorf("the directory has %v with format %s, %v", all, got, err)
+		t.Errorf("directory contains %v with format %s, error %v; want only the unchanged format file", all, got, err)
 	}
 }

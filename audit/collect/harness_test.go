@@ -209,7 +209,7 @@ func startWithClock(t testing.TB, name, dir string, cfg collect.ShipperConfig, n
 	shipping, endShipper := context.WithCancel(context.Background())
 	var ground, wire sync.WaitGroup
 	ground.Go(func() { _ = s.Run(spooling) })
-	eventually(t, "segments ahead", func() bool { return s.Bytes() >= 3<<20 })
+	eventually(t, "the spool has preallocated its segments", func() bool { return s.Bytes() >= 3<<20 })
 	wire.Go(func() { _ = shipper.Run(shipping) })
 
 	n := &node{Spool: s, shipper: shipper, stop: sync.OnceFunc(func() {

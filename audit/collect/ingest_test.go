@@ -122,7 +122,8 @@ func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
 	h := newHistory("n1", `{"kind":"run"}`, `{"kind":"decision"}`)
 	if _, out, err := say(a, "n1", h.framesMessage(), h.note(t, "n1")); fault.Is(err, fault.Exhausted) ||
 		len(out) != 1 || out[0].GetAck().GetNextSeq() != 2 {
-		t.Fatalf("its remainder: %v, %v", out, err)
+		t.Fatalf("shipping the removed node's remaining records: replies %v, error %v; want an acknowledgement of 2 records",
+			out, err)
 	}
 
 	begin := func(n int) (err error) { // starts n empty runs
@@ -136,15 +137,15 @@ func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
 	}
 
 	if err := begin(100); !fault.Is(err, fault.Exhausted) {
-		t.Errorf("a hundred runs: %v", err)
+		t.Errorf("starting 100 runs as a removed node: got error %v, want Exhausted", err)
 	}
 	if _, _, err := say(a, "n1", h.note(t, "n1")); fault.Is(err, fault.Exhausted) {
-		t.Errorf("a run that is known: %v", err)
+		t.Errorf("checkpoint for a known run: got error %v, want it not to be Exhausted", err)
 	}
 
 	trusted = true
 	if err := begin(100); err != nil {
-		t.Errorf("it was released: %v", err)
+		t.Errorf("starting 100 runs once the node is trusted again: got error %v, want none", err)
 	}
 
 	trusted = false
@@ -156,7 +157,7 @@ func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
 			fat.tree.Append(audit.LeafHash(make([]byte, 60<<10)))
 		}
 		if _, _, err := say(open(), "n1", fat.framesMessage()); fault.Is(err, fault.Exhausted) != refused {
-			t.Errorf("%d large records without a checkpoint: %v", records, err)
+			t.Errorf("%d large records without a checkpoint: got error %v, want Exhausted = %v", records, err, refused)
 		}
 	}
 }
@@ -209,7 +210,7 @@ func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 	waiting.Go(func() { _, _, _ = say(a, "n1", more.framesMessage()) })
 	for range 3 { // one check each for the frames, the checkpoint and the second stream's frames
 		if node := <-admitting; node != "n1" {
-			t.Fatalf("%s is admitted", node)
+			t.Fatalf("Trusted was called for node %s, want n1", node)
 		}
 	}
 
@@ -221,10 +222,10 @@ func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 	select {
 	case err := <-done:
 		if fault.Is(err, fault.Exhausted) {
-			t.Errorf("another node: %v", err)
+			t.Errorf("shipping as n2: got error %v, want it not to be Exhausted", err)
 		}
 	case <-time.After(patience):
-		t.Error("another node waits")
+		t.Error("shipping as n2 timed out, want it not to wait for the lock of n1")
 	}
 }
 
@@ -247,13 +248,13 @@ func TestNothingIsWrittenOnceTheStoreIsClosed(t *testing.T) {
 	}
 
 	if err := fault.FromStatus(a.Ship(c)); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("a checkpoint after the end: %v", err)
+		t.Errorf("checkpoint after Close: got error %v, want Unavailable", err)
 	}
 	if runs, err := filepath.Glob(filepath.Join(dir, "n1", "*")); err != nil || len(runs) != 0 {
-		t.Errorf("it wrote %v, %v", runs, err)
+		t.Errorf("run directories = %v, error %v; want none", runs, err)
 	}
 	if len(c.out) != 1 {
-		t.Errorf("answers: %v", c.out)
+		t.Errorf("replies = %v, want only the welcome", c.out)
 	}
 }
 
@@ -312,10 +313,10 @@ func TestTheAggregatorRefuses(t *testing.T) {
 
 			_, answers, err := say(a, tc.node, tc.in...)
 			if !fault.Is(err, tc.kind) || len(answers) != 0 {
-				t.Errorf("%v, %v; want kind %v", err, answers, tc.kind)
+				t.Errorf("Ship: got error %v and replies %v, want kind %v and no replies", err, answers, tc.kind)
 			}
 			for e, err := range a.Records(t.Context(), collect.Filter{}) {
-				t.Errorf("stored %v, %v", e.ID, err)
+				t.Errorf("the store returned record %v with error %v, want it to be empty", e.ID, err)
 			}
 		})
 	}
@@ -337,19 +338,20 @@ func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
 			_, answers, _ := say(a, "n1", first.framesMessage(), first.note(t, "n1"), first.framesMessage(),
 				first.note(t, "n1"))
 			if len(answers) != 2 || answers[0].GetAck().GetNextSeq() != 3 || answers[1].GetAck() == nil {
-				t.Fatalf("the first history, twice: %v", answers)
+				t.Fatalf("replies to the original log, sent twice = %v; want two acknowledgements, starting with 3 records",
+					answers)
 			}
 			if root := first.tree.Root(); !bytes.Equal(answers[0].GetAck().GetRoot(), root[:]) {
-				t.Error("another root is acknowledged")
+				t.Error("the acknowledged root differs from the root of the original log")
 			}
 
 			_, answers, _ = say(a, "n1", in...)
 			if len(answers) != 1 || answers[0].GetFork() == nil {
-				t.Fatalf("the second history: %v", answers)
+				t.Fatalf("replies to the conflicting log = %v, want one fork notice", answers)
 			}
 			if evidence, err := os.ReadFile(filepath.Join(dir, "n1", run.String(), "forked")); err != nil ||
 				len(evidence) == 0 {
-				t.Errorf("evidence: %s, %v", evidence, err)
+				t.Errorf("evidence file = %s, error %v; want a non-empty file", evidence, err)
 			}
 
 			if err := a.Close(); err != nil {
@@ -360,8 +362,7 @@ func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
 			_, answers, _ = say(a, "n1", longer.framesMessage(), longer.note(t, "n1"))
 			if len(answers) != 2 || !answers[0].GetFork().GetExact() || answers[0].GetFork().GetSeq() != 3 ||
 				answers[1].GetFork() == nil {
-				t.Errorf("after a restart the run is taken again, or the first record that is refused is not named: %v",
-					answers)
+				t.Errorf("replies after a restart = %v, want two fork notices, the first naming exactly record 3", answers)
 			}
 
 			var stored []string
@@ -370,7 +371,7 @@ func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
 				_ = err
 			}
 			if len(stored) != 0 { // the bodies are not JSON, so no record decodes, and the fork must not have added any
-				t.Errorf("stored %v", stored)
+				t.Errorf("readable records = %v, want none", stored)
 			}
 		})
 	}
@@ -382,20 +383,20 @@ func TestWelcomeSaysWhereToGoOn(t *testing.T) {
 	defer a.Close()
 	h := newHistory("n1", "a", "b")
 	if w, _, _ := say(a, "n1", h.framesMessage(), h.note(t, "n1")); len(w.GetPositions()) != 0 {
-		t.Errorf("at first: %v", w)
+		t.Errorf("first welcome = %v, want no positions", w)
 	}
 
 	longer := newHistory("n1", "a", "b", "c")
 	w, _, _ := say(a, "n1", longer.framesMessage()) // without a checkpoint, the new record must be sent again
 	if len(w.GetPositions()) != 1 || w.GetPositions()[0].GetNextSeq() != 2 {
-		t.Errorf("then: %v", w)
+		t.Errorf("welcome after two proved records = %v, want one position with next record 2", w)
 	}
 	if w, _, _ = say(a, "n1"); w.GetPositions()[0].GetNextSeq() != 2 {
-		t.Errorf("at last: %v", w)
+		t.Errorf("welcome after an unproved record = %v, want the next record to stay 2", w)
 	}
 
 	if w, _, _ := say(a, "n2"); len(w.GetPositions()) != 0 {
-		t.Errorf("another node is told of it: %v", w)
+		t.Errorf("welcome for another node = %v, want no positions", w)
 	}
 }
 
@@ -408,11 +409,11 @@ func TestOneProcessHoldsTheStore(t *testing.T) {
 	cfg := collect.Config{Dir: dir, Mesh: "m", Node: "agg", Signer: audit.SignWith(key("agg")), NodeKey: public,
 		Peer: func(context.Context) (string, error) { return "", errors.New("nobody") }}
 	if _, err := collect.Open(cfg); !fault.Is(err, fault.Conflict) {
-		t.Errorf("second open: %v", err)
+		t.Errorf("second Open: got error %v, want Conflict", err)
 	}
 
 	if err := (collect.Config{}).Validate(); err == nil {
-		t.Error("an empty configuration is valid")
+		t.Error("Validate accepted an empty configuration, want an error")
 	}
 }
 
@@ -438,7 +439,7 @@ func FuzzShip(f *testing.F) {
 		for _, m := range answers {
 			if m.GetAck() != nil {
 				if _, err := audit.OpenCheckpoint(note, "n1", must.Get(public("n1"))); err != nil {
-					t.Errorf("acknowledged what n1 did not sign: %v", err)
+					t.Errorf("the aggregator acknowledged a checkpoint that n1 did not sign: %v", err)
 				}
 			}
 		}
@@ -471,19 +472,19 @@ func FuzzStoredSegment(f *testing.F) {
 		}
 
 		if _, err := collect.VerifyStore(sub, verifier()); err != nil {
-			t.Errorf("verify: %v", err)
+			t.Errorf("VerifyStore failed on the fuzzed segment: %v", err)
 		}
 
 		a := open(t, sub)
 		defer a.Close()
 		for _, err := range a.Records(t.Context(), collect.Filter{}) {
 			if err != nil {
-				t.Errorf("query: %v", err)
+				t.Errorf("query failed on the fuzzed segment: %v", err)
 			}
 		}
 
 		if _, _, err := say(a, "n1", h.framesMessage()); fault.Is(err, fault.Internal) {
-			t.Errorf("ship: %v", err)
+			t.Errorf("Ship: got error %v, want anything but Internal", err)
 		}
 	})
 }

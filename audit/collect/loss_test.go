@@ -119,13 +119,14 @@ func TestALossIsNamedExactlyAndCanBeAccepted(t *testing.T) {
 		check := checkOf(holding{held: tc.held})
 		p := check.Prove(t.Context())
 		if got := ranges(p.Losses); got != tc.want || p.OK || p.Err.Error() != "the audit log has lost records" {
-			t.Errorf("%s: lost %q, want %q: %v", name, got, tc.want, p.Err)
+			t.Errorf("%s: lost ranges = %q, want %q and a lost-records error; error: %v", name, got, tc.want, p.Err)
 		}
 
 		check.Accepted = accept(p)
 		p = check.Prove(t.Context())
 		if !p.OK || !(audit.Report{Runs: p.Runs}).OK() || ranges(p.Losses) != tc.want || len(p.Acceptances) != 1 {
-			t.Errorf("%s, accepted: %v: %+v", name, p.Err, p)
+			t.Errorf("%s, after acceptance: got error %v, want success with the same losses and one acceptance; proof: %+v",
+				name, p.Err, p)
 		}
 	}
 }
@@ -138,7 +139,7 @@ func TestALossHasItsTimeAndItsFormerNodes(t *testing.T) {
 		State: iapmeshv1.NodeState_NODE_STATE_LEFT, Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR},
 		EnrolledAt: timestamppb.New(time.Unix(1, 0)), StateSince: timestamppb.New(time.Unix(40, 0))})
 	if p := check.Prove(t.Context()); !p.OK || !slices.Equal(p.WithoutRecords, []string{"old"}) {
-		t.Errorf("nothing else is lost: %+v", p)
+		t.Errorf("proof of the intact log = %+v, want success, with only node old listed as having no records", p)
 	}
 
 	check.Aggregators[0].Client = holding{held: slices.Concat(a.part(0, 10), a.part(30, 50))}
@@ -153,11 +154,11 @@ func TestALossHasItsTimeAndItsFormerNodes(t *testing.T) {
 		"old: an unknown number of records, if any (all runs), written between 1970-01-01T00:00:01Z and " +
 			"1970-01-01T00:00:40Z",
 	}, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("losses differ (-want +got):\n%s", diff)
 	}
 
 	if !strings.Contains(p.Advice, "a former aggregator: agg-0") || strings.Contains(p.Advice, "again") {
-		t.Errorf("advice: %s", p.Advice)
+		t.Errorf("advice = %s, want it to name the former aggregator agg-0 and not to suggest trying again", p.Advice)
 	}
 }
 
@@ -191,7 +192,8 @@ func TestAnAcceptanceCoversNothingElse(t *testing.T) {
 		p := check.Prove(t.Context())
 		if got := ranges(p.OpenLosses()); got != tc.open || p.OK != (tc.says == "") ||
 			!strings.Contains(fmt.Sprint(p.Err), tc.says) || (p.LossID != "") != (tc.says == lost) {
-			t.Errorf("%s: open %q, want %q; %v, want %q; id %q", name, got, tc.open, p.Err, tc.says, p.LossID)
+			t.Errorf("%s: unaccepted losses = %q, want %q; error = %v, want %q; loss ID = %q, want one only for lost records",
+				name, got, tc.open, p.Err, tc.says, p.LossID)
 		}
 	}
 }
@@ -203,7 +205,7 @@ func TestAnAcceptedLossOfAProofSurvivesRetention(t *testing.T) {
 	check := checkOf(holding{held: slices.Concat(a.deletedBefore(t, 40)[:2], b)})
 	check.Accepted = accept(checkOf(holding{held: slices.Concat(a, b)}).Prove(t.Context()))
 	if p := check.Prove(t.Context()); !p.OK || ranges(p.Losses) != "5:40-5:50" {
-		t.Errorf("%v: %v", p.Err, p.Losses)
+		t.Errorf("Prove: error %v, losses %v; want success with the accepted loss 5:40-5:50", p.Err, p.Losses)
 	}
 }
 
@@ -212,6 +214,6 @@ func TestRecordsThatANodeHasYetToWriteCannotBeAccepted(t *testing.T) {
 	a, _, _ := threeRuns(t)
 	p := checkOf(holding{held: append(a.part(0, 20), a[len(a)-1])}).Prove(t.Context())
 	if p.OK || ranges(p.Losses) != "5:20-5:50" || len(accept(p)) > 0 {
-		t.Errorf("%+v", p)
+		t.Errorf("proof = %+v, want a failure with the loss 5:20-5:50 and nothing to accept", p)
 	}
 }

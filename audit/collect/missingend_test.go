@@ -25,15 +25,15 @@ func TestMissingEndIsReportedWithItsTimeSpan(t *testing.T) {
 
 	p := check.Prove(t.Context())
 	if p.OK || len(p.MissingEnds) != 1 || !strings.Contains(p.Err.Error(), "only the end") {
-		t.Fatalf("missing ends %v: %v", p.MissingEnds, p.Err)
+		t.Fatalf("missing ends = %v, error %v; want a failure that reports only one missing end", p.MissingEnds, p.Err)
 	}
 	if got := p.MissingEnds[0]; got.Records != 30 || !got.Since.Equal(p.Runs[0].At) || !got.Until.Equal(end.At.AsTime()) {
-		t.Errorf("%+v", got)
+		t.Errorf("missing end = %+v, want 30 records between the last checkpoint and the node's last report", got)
 	}
 
 	check.Accepted = accept(p)
 	if p = check.Prove(t.Context()); !p.Complete || len(p.MissingEnds) > 0 {
-		t.Errorf("after the acceptance: %v, %v", p.MissingEnds, p.Err)
+		t.Errorf("after acceptance: missing ends = %v, error %v; want a complete proof with none", p.MissingEnds, p.Err)
 	}
 }
 
@@ -61,7 +61,8 @@ func TestTamperingIsNotReportedAsMissingEnd(t *testing.T) {
 
 		p := continued(t, checkEnding(tc.held, nodeLeft, heardEnd(tc.run, 50, 20)), file)
 		if p.OK || len(p.MissingEnds) > 0 || strings.Contains(p.Err.Error(), "only the end") {
-			t.Errorf("%s: missing ends %v: %v", name, p.MissingEnds, p.Err)
+			t.Errorf("%s: missing ends = %v, error %v; want a failure that is not reported as a missing end",
+				name, p.MissingEnds, p.Err)
 		}
 	}
 }

@@ -38,7 +38,7 @@ func TestAStoreIsReadWithoutItsAggregator(t *testing.T) {
 	}
 
 	if _, err := read(collect.Filter{}); !fault.Is(err, fault.Conflict) {
-		t.Errorf("while the aggregator runs: %v, want Conflict", err)
+		t.Errorf("ReadStore while the aggregator runs: got error %v, want Conflict", err)
 	}
 
 	filters := []collect.Filter{{}, {Kind: audit.KindRevocation}, {Node: "n2"}, {Limit: 7},
@@ -78,14 +78,15 @@ func TestAStoreIsReadWithoutItsAggregator(t *testing.T) {
 
 	for i, f := range filters {
 		if got, err := read(f); err != nil || !slices.Equal(got, answers[i]) {
-			t.Errorf("%+v: %d records, %v; the aggregator told %d", f, len(got), err, len(answers[i]))
+			t.Errorf("ReadStore with filter %+v: %d records, error %v; want the %d records that the aggregator returned",
+				f, len(got), err, len(answers[i]))
 		}
 	}
 
 	if _, err := os.Stat(begun); err != nil {
-		t.Error(err)
+		t.Errorf("the empty segment is gone after ReadStore, want it left in place: %v", err)
 	}
 	if info, err := os.Stat(torn); err != nil || info.Size() != int64(len(data)-5) {
-		t.Errorf("the file was changed: %v, %v", info, err)
+		t.Errorf("torn segment after ReadStore: %v, error %v; want its size unchanged", info, err)
 	}
 }

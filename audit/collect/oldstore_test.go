@@ -51,7 +51,7 @@ func TestStoreOfRelease06GivesTheWholeAnswer(t *testing.T) {
 		}
 
 		if got := must.Get(a.CheckIndex(t.Context(), nil)); got.Checked != wantIndexed || len(got.Wrong) > 0 {
-			t.Errorf("%s: index check: %+v", stage, got)
+			t.Errorf("%s: CheckIndex = %+v, want %d files checked and none wrong", stage, got, wantIndexed)
 		}
 	}
 

@@ -43,7 +43,7 @@ func TestQueryFilters(t *testing.T) {
 		h := newHistory(node, bodies...)
 		if _, answers, err := say(a, node, h.framesMessage(), h.note(t, node)); len(answers) != 1 ||
 			answers[0].GetAck() == nil {
-			t.Fatalf("%v, %v", answers, err)
+			t.Fatalf("shipping the records: replies %v, error %v; want one acknowledgement", answers, err)
 		}
 	}
 
@@ -92,18 +92,18 @@ func TestQueryFilters(t *testing.T) {
 				}
 				got = append(got, e.ID.String())
 				if tc.filter.Newest && e.Matches != 5 {
-					t.Errorf("%d matches, want 5", e.Matches)
+					t.Errorf("match count = %d, want 5", e.Matches)
 				}
 			}
 			if !slices.Equal(got, tc.want) {
-				t.Errorf("%v, want %v", got, tc.want)
+				t.Errorf("record IDs = %v, want %v", got, tc.want)
 			}
 		})
 	}
 
 	for _, err := range a.Records(t.Context(), collect.Filter{Node: "../n1"}) {
 		if !fault.Is(err, fault.Invalid) {
-			t.Errorf("a path for a node: %v", err)
+			t.Errorf("query with a path as the node name: got error %v, want Invalid", err)
 		}
 	}
 }
@@ -138,7 +138,8 @@ func TestASearchDoesNotReadFilesThatAreOlderThanWhatItAsksFor(t *testing.T) {
 		}
 
 		if got := len(paths(t, a, tc.filter)); all == 0 || (got == all) != tc.readsEachOne {
-			t.Errorf("files of %s ago, filter %+v: %d of %d records", tc.age, tc.filter, got, all)
+			t.Errorf("files %s old, filter %+v: found %d of %d records, want all found = %v",
+				tc.age, tc.filter, got, all, tc.readsEachOne)
 		}
 	}
 }

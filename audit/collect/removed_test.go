@@ -28,7 +28,7 @@ func TestRemovedAggregatorAcknowledgesNothing(t *testing.T) {
 		},
 	})
 	n.append(t, decisions(0, 10)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	var r receiver
 	export(t, servers["other"].Aggregator, r.send)
@@ -65,6 +65,6 @@ func TestShipperReconnectsForItsLastRecords(t *testing.T) {
 	n.stop()
 
 	if depth := n.Depth(); depth != 0 {
-		t.Errorf("the node stopped with %d unsent records", depth)
+		t.Errorf("unsent records after shutdown = %d, want 0", depth)
 	}
 }

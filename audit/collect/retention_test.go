@@ -92,7 +92,7 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 		}
 	}
 	if firstRun < 2 || len(all) < firstRun+2 {
-		t.Fatalf("too few files: %v", all)
+		t.Fatalf("segments = %v, want at least two in each run", all)
 	}
 
 	for name, tc := range map[string]struct {
@@ -127,11 +127,11 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 			}
 
 			if got := data(t, dir); !slices.Equal(got, files[tc.files:]) {
-				t.Errorf("files %v, want the last %d of %v", got, len(files)-tc.files, files)
+				t.Errorf("remaining segments = %v, want the last %d of %v", got, len(files)-tc.files, files)
 			}
 			after := paths(t, agg.Aggregator, collect.Filter{})
 			if !slices.Equal(after, before[len(before)-len(after):]) || len(after) == len(before) {
-				t.Errorf("%d of %d records are left, not the last ones", len(after), len(before))
+				t.Errorf("%d of %d records remain, want some deleted and only the newest left", len(after), len(before))
 			}
 
 			report := prove(t, agg)
@@ -147,24 +147,24 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 			for _, run := range report.Runs {
 				records += run.Records
 				if run.Proved != run.Records {
-					t.Errorf("run %s: %d of %d records are proved", run.Run, run.Proved, run.Records)
+					t.Errorf("run %s: %d of %d records are proved, want all", run.Run, run.Proved, run.Records)
 				}
 			}
 			if records+deleted != 1802 { // includes the start record of each run
-				t.Errorf("%d records and %d deleted ones, want 1802", records, deleted)
+				t.Errorf("%d stored and %d deleted records, want 1802 in total", records, deleted)
 			}
 
 			// Without the deletion marker, the same records count as missing.
 			agg.stop()
 			stands, err := filepath.Glob(filepath.Join(dir, "n1", "*", "*.deleted.segment"))
 			if err != nil || len(stands) == 0 {
-				t.Fatalf("%v, %v", stands, err)
+				t.Fatalf("deletion markers = %v, error %v; want at least one", stands, err)
 			}
 			if err := os.Remove(stands[len(stands)-1]); err != nil {
 				t.Fatal(err)
 			}
 			if tc.files < len(all) && prove(t, serve(t, dir)).OK() {
-				t.Error("records are missing, and the log is proved")
+				t.Error("verification succeeded without the deletion marker, want the records reported as missing")
 			}
 		})
 	}
@@ -192,10 +192,10 @@ func TestADeletionGoesOnAfterARestart(t *testing.T) {
 	agg := listen(t, openKeeping(t, dir, nil, r))
 	for _, want := range [][]string{files[1:], files[2:]} {
 		if got := data(t, dir); !slices.Equal(got, want) {
-			t.Errorf("files %v, want %v", got, want)
+			t.Errorf("remaining segments = %v, want %v", got, want)
 		}
 		if report := prove(t, agg); !report.OK() {
-			t.Errorf("%v", report.Findings())
+			t.Errorf("verification failed with the findings %v", report.Findings())
 		}
 		deleteOld(t, agg.Aggregator)
 	}
@@ -208,11 +208,11 @@ func TestRecordsThatAnExportHasNotSentAreDeletedForTheSizeOnly(t *testing.T) {
 	a := openKeeping(t, dir, nil, retention{keep: keepAllBut(len(files)), now: now})
 	r := &receiver{failing: true}
 	export(t, a, r.send)
-	eventually(t, "an attempt", func() bool { return r.attempts() > 0 })
+	eventually(t, "the exporter has made an attempt", func() bool { return r.attempts() > 0 })
 
 	deleteOld(t, a)
 	if got := data(t, dir); !slices.Equal(got, files) {
-		t.Errorf("files %v, want all", got)
+		t.Errorf("segments while the export fails = %v, want all of them kept", got)
 	}
 
 	r.fail(false)
@@ -239,7 +239,7 @@ func TestRecordsThatAnExportHasNotSentAreDeletedForTheSizeOnly(t *testing.T) {
 	for _, f := range families {
 		if f.GetName() == "iapmesh_audit_aggregator_deleted_unexported_total" &&
 			f.Metric[0].GetCounter().GetValue() != 1802 {
-			t.Errorf("%v, want 1802", f)
+			t.Errorf("deleted_unexported_total = %v, want 1802", f)
 		}
 	}
 }
@@ -255,7 +255,7 @@ func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
 	n.append(t, decisions(0, 100)...)
 
 	var copied string
-	eventually(t, "copied while no file was renamed", func() bool {
+	eventually(t, "the spool has been copied without a concurrent rename", func() bool {
 		copied = t.TempDir()
 		return exec.CommandContext(t.Context(), "cp", "-a", spool+"/.", copied).Run() == nil
 	})
@@ -264,10 +264,10 @@ func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
 	}
 
 	n.append(t, decisions(100, 200)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	deleteOld(t, agg.Aggregator)
 	n.append(t, decisions(200, 300)...)
-	eventually(t, "what follows is acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "the records after the deletion are acknowledged", func() bool { return n.Depth() == 0 })
 	once(t, agg.Aggregator, numbers(200, 300))
 
 	n.stop()
@@ -276,13 +276,13 @@ func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
 	eventually(t, "the next run is acknowledged", func() bool { return n.Depth() == 0 })
 	once(t, agg.Aggregator, numbers(200, 310))
 	if r := prove(t, agg); !r.OK() {
-		t.Errorf("%v", r.Findings())
+		t.Errorf("verification failed with the findings %v", r.Findings())
 	}
 
 	n.stop()
 	n = start(t, "n1", copied, current)
 	n.append(t, decisions(400, 410)...)
-	eventually(t, "all of the copy is acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records of the copied spool are acknowledged", func() bool { return n.Depth() == 0 })
 }
 
 // A segment is closed after a day, so that its records can expire without waiting for later ones. If
@@ -302,18 +302,18 @@ func TestExportReadsAFileThatWasBegunAnew(t *testing.T) {
 	export(t, agg.Aggregator, r.send)
 
 	n1.append(t, decisions(0, 10)...)
-	eventually(t, "the first records", func() bool { return len(r.paths("n1")) == 10 })
+	eventually(t, "the first 10 records are exported", func() bool { return len(r.paths("n1")) == 10 })
 
 	ahead.Store(int64(25 * time.Hour))
-	eventually(t, "another file", func() bool { return len(segmentsOf(t, dir, "n1")) == 2 })
+	eventually(t, "the aggregator has started a second segment", func() bool { return len(segmentsOf(t, dir, "n1")) == 2 })
 	n2.append(t, decisions(0, 1)...)
-	eventually(t, "the exporter has read on", func() bool { return len(r.paths("n2")) == 1 })
+	eventually(t, "the exporter has made another pass", func() bool { return len(r.paths("n2")) == 1 })
 
 	deleteOld(t, agg.Aggregator)
 	n1.append(t, decisions(10, 30)...)
-	eventually(t, "the last record", func() bool { return slices.Contains(r.paths("n1"), "29") })
+	eventually(t, "the last record is exported", func() bool { return slices.Contains(r.paths("n1"), "29") })
 	if got := r.paths("n1"); !slices.Equal(got, numbers(0, 30)) {
-		t.Errorf("sent %v, want 0 to 29", got)
+		t.Errorf("exported paths = %v, want 0 to 29", got)
 	}
 }
 
@@ -334,7 +334,7 @@ func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
 		wall.Jump(jump)
 		deleteOld(t, agg.Aggregator)
 		if len(data(t, dir)) == 0 {
-			t.Fatalf("deleted after a jump of %s", jump)
+			t.Fatalf("all records were deleted after a clock jump of %s, want them kept", jump)
 		}
 	}
 
@@ -347,7 +347,7 @@ func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
 	wall.Jump(45 * day)
 	deleteOld(t, agg.Aggregator)
 	if left := paths(t, agg.Aggregator, collect.Filter{}); len(left) < 3 {
-		t.Errorf("of what was stored while the clock was behind, %v are left", left)
+		t.Errorf("remaining records = %v, want at least the 3 that were stored while the clock was behind", left)
 	}
 
 	wall.Jump(45 * day)
@@ -355,6 +355,6 @@ func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
 	wall.Run(clock.Hold)
 	deleteOld(t, agg.Aggregator)
 	if left := paths(t, agg.Aggregator, collect.Filter{}); len(left) > 0 {
-		t.Errorf("the time is confirmed, and %v are left", left)
+		t.Errorf("remaining records after the time was confirmed = %v, want none", left)
 	}
 }

@@ -47,13 +47,13 @@ func TestScrubRepairsEachDamageFromTheCopy(t *testing.T) {
 		a.tick(aPass)
 		if found, repaired := a.metric("damaged_files_total"), a.metric("repaired_files_total"); found != 1 ||
 			repaired != 1 {
-			t.Errorf("%v files were found damaged, and %v repaired", found, repaired)
+			t.Errorf("damaged files = %v, repaired files = %v; want 1 each", found, repaired)
 		}
 
 		a.restart(nil)
 		a.isWhole()
 		if sent, err := a.exports(); err != nil || !slices.Equal(sent, numbers(0, scrubRecords)) {
-			t.Errorf("an export sends %v, %v", sent, err)
+			t.Errorf("export after the repair: paths %v, error %v; want all records", sent, err)
 		}
 	})
 }
@@ -86,7 +86,7 @@ func TestDamageWithoutACopyWarnsUntilItIsAccepted(t *testing.T) {
 
 		a.warns("is damaged: no other aggregator has a copy")
 		if _, err := a.exports(); err == nil {
-			t.Error("an export passes over the damage")
+			t.Error("export skipped the damaged records, want an error")
 		}
 
 		a.restart(nil)
@@ -104,10 +104,10 @@ func TestDamageWithoutACopyWarnsUntilItIsAccepted(t *testing.T) {
 		a.archive(t, 0)
 		paths(t, a.Aggregator, collect.Filter{})
 		if p := a.verify(); !p.OK {
-			t.Errorf("after the acceptance: %v", p.Err)
+			t.Errorf("verification failed after the loss was accepted: %v", p.Err)
 		}
 		if _, err := a.exports(); err != nil {
-			t.Errorf("after the acceptance, an export waits: %v", err)
+			t.Errorf("export still fails after the loss was accepted: %v", err)
 		}
 	})
 }
@@ -146,12 +146,12 @@ func TestEachReaderStartsTheRepair(t *testing.T) {
 				}
 
 				if read(a) == nil {
-					t.Error("it does not fail")
+					t.Error("reading the damaged file succeeded, want an error")
 				}
 
 				a.mend()
 				if p := a.verify(b); !p.OK {
-					t.Errorf("after the repair: %v", p.Err)
+					t.Errorf("verification failed after the repair: %v", p.Err)
 				}
 				a.isWhole()
 			})
@@ -166,7 +166,7 @@ func TestAFullCheckFailsForDamageThatIsRepairedWhileItRuns(t *testing.T) {
 	prove(t, listen(t, a.Aggregator))
 	a.mend()
 	if err := a.CheckSegments(t.Context()); err == nil || !strings.Contains(err.Error(), ".segment") {
-		t.Errorf("got %v, want the name of the file", err)
+		t.Errorf("CheckSegments: got error %v, want one that names the damaged segment", err)
 	}
 }
 
@@ -178,12 +178,12 @@ func TestAnExportGoesOnAfterARepair(t *testing.T) {
 	exporter := must.Get(a.NewExporter("siem", r.send))
 
 	if err := exporter.Pass(t.Context()); err == nil || !slices.Equal(r.paths("n1"), numbers(0, 100)) {
-		t.Fatalf("it sends %v, with %v", r.paths("n1"), err)
+		t.Fatalf("export before the repair: paths %v, error %v; want 0 to 99 and an error", r.paths("n1"), err)
 	}
 
 	a.mend()
 	if err := exporter.Pass(t.Context()); err != nil || !slices.Equal(r.paths("n1"), numbers(0, scrubRecords)) {
-		t.Errorf("it sends %v, with %v", r.paths("n1"), err)
+		t.Errorf("export after the repair: paths %v, error %v; want all records", r.paths("n1"), err)
 	}
 }
 
@@ -202,7 +202,7 @@ func TestADamagedFileStaysUntilAProvedCopyHasCome(t *testing.T) {
 	a.tick(aRetry)
 	a.warns("do not match what the node signed")
 	if now, _ := os.ReadFile(path); !bytes.Equal(now, damaged) {
-		t.Error("the damaged file was touched")
+		t.Error("the damaged file was modified, want it unchanged until a verified copy arrives")
 	}
 
 	b.lie = nil
@@ -248,7 +248,7 @@ func TestAChangedFileIsRepairedAndKeptAsEvidence(t *testing.T) {
 	a.warns("audit records were tampered with")
 	kept := a.files(t, ".changed")
 	if len(kept) != 1 || !bytes.Equal(must.Get(os.ReadFile(kept[0])), changed) {
-		t.Fatalf("it keeps %v", kept)
+		t.Fatalf("evidence files = %v, want one with the tampered content", kept)
 	}
 
 	a.restart(func() { a.ok(os.Remove(kept[0])) })
@@ -279,7 +279,7 @@ func TestScrubRepairsWhatOnlySQLReads(t *testing.T) {
 
 	a.tick(aPass)
 	if slices.Contains(a.files(t, ".parquet"), path) {
-		t.Error("the pack is still there")
+		t.Error("the damaged pack still exists, want it replaced")
 	}
 	a.restart(nil)
 	a.isWhole()
@@ -290,7 +290,7 @@ func TestAStartCutsOffNothingThatFollowsDamage(t *testing.T) {
 	a := alone(t, false)
 	a.restart(func() { a.flip("200") })
 	if report := prove(t, listen(t, a.Aggregator)); report.Runs[0].Size != scrubRecords {
-		t.Errorf("the log ends at %d", report.Runs[0].Size)
+		t.Errorf("log size after the restart = %d, want all 230 records", report.Runs[0].Size)
 	}
 
 	// Damage in the last write is indistinguishable from a crash. The truncated bytes are saved in .damaged.
@@ -299,7 +299,7 @@ func TestAStartCutsOffNothingThatFollowsDamage(t *testing.T) {
 	a.tick(1)
 	kept := must.Get(filepath.Glob(filepath.Join(a.dir, ".damaged", "*")))
 	if len(kept) != 1 || !bytes.Contains(must.Get(os.ReadFile(kept[0])), pathField("229")) {
-		t.Errorf("it keeps %v", kept)
+		t.Errorf("files in .damaged = %v, want one that contains record 229", kept)
 	}
 }
 
@@ -316,7 +316,7 @@ func TestWithoutTheFeatureAuditStoreDamageIsOnlyReported(t *testing.T) {
 	a.warns("")
 
 	if lanes := must.Get(filepath.Glob(filepath.Join(a.dir, "n1", "*", "copy-*"))); lanes != nil {
-		t.Errorf("release 0.2 would not read %v", lanes)
+		t.Errorf("copy lanes = %v, want none, because release 0.2 cannot read them", lanes)
 	}
 }
 
@@ -331,7 +331,7 @@ func TestScrubHasADamagedIndexBuiltAgain(t *testing.T) {
 			a.tick(aPass)
 			a.archive(t, 2*time.Minute)
 			if now := a.files(t, ".index"); len(now) != 2 || slices.Contains(now, path) {
-				t.Errorf("the index is %v", now)
+				t.Errorf("index files = %v, want two, without the damaged one", now)
 			}
 			a.warns("")
 		})
@@ -348,7 +348,7 @@ func TestWhatRetentionDeletesIsNoDamage(t *testing.T) {
 	a.tick(twoLooks)
 	a.warns("")
 	if n := a.metric("damaged_files_total"); n != 0 || len(a.files(t, ".parquet")) > 0 {
-		t.Errorf("%v files are damaged; retention has left %v", n, a.files(t, ".parquet"))
+		t.Errorf("damaged files = %v, remaining packs = %v; want none of either", n, a.files(t, ".parquet"))
 	}
 }
 
@@ -362,7 +362,8 @@ func TestScrubKeepsItsPaceAndItsPlaceAcrossRestarts(t *testing.T) {
 	starts := 0
 	for ; a.metric("last_scrub_timestamp_seconds") == 0; starts++ {
 		if state.Bytes > int64(starts)*(collect.ScrubRate+100<<10) || starts > 20 {
-			t.Fatalf("after %d ticks, it has read %d bytes", starts, state.Bytes)
+			t.Fatalf("after %d ticks the scrubber has read %d bytes, want it within the rate limit and finished in 20 ticks",
+				starts, state.Bytes)
 		}
 		a.tick(1)
 		a.restart(nil)
@@ -370,7 +371,7 @@ func TestScrubKeepsItsPaceAndItsPlaceAcrossRestarts(t *testing.T) {
 	}
 
 	if starts < 3 {
-		t.Errorf("a pass took %d ticks", starts)
+		t.Errorf("the scrub pass took %d ticks, want at least 3", starts)
 	}
 	a.warns(filepath.Base(last))
 }
@@ -454,7 +455,7 @@ func TestScrubReadsTheBucketOnceAWeek(t *testing.T) {
 	before := s.Requests()
 	a.tick(aRest + aPass)
 	if n := s.Requests() - before; n > 0 {
-		t.Errorf("the second pass sends %d requests", n)
+		t.Errorf("the second pass sent %d requests to the bucket, want none", n)
 	}
 
 	a.ahead.Add(int64(7 * 24 * time.Hour))
@@ -467,7 +468,7 @@ func TestScrubReadsTheBucketOnceAWeek(t *testing.T) {
 
 	a.warns("")
 	if failure == nil || a.metric("last_scrub_timestamp_seconds") != ended {
-		t.Errorf("an outage of the bucket counts as a pass: %v", failure)
+		t.Errorf("scrubbing during a bucket outage: got error %v, want an error and no completed pass", failure)
 	}
 
 	s.SetDown(false)
@@ -481,7 +482,7 @@ func TestScrubReadsTheBucketOnceAWeek(t *testing.T) {
 	a.archive(t, time.Minute)
 	a.isWhole()
 	if _, err := a.BucketTrouble(); err != nil || !slices.Contains(s.objects(".parquet"), object) {
-		t.Errorf("the object is gone from the bucket: %v", err)
+		t.Errorf("after the repair: BucketTrouble error = %v, want no error and the object still in the bucket", err)
 	}
 }
 
@@ -497,13 +498,13 @@ func TestAVanishedObjectWarnsUntilItsLossIsAccepted(t *testing.T) {
 	a.archive(t, 2*time.Hour)
 	a.tick(twoLooks)
 	if _, err := a.BucketTrouble(); err == nil {
-		t.Fatal("there is no warning")
+		t.Fatal("BucketTrouble returned no error after an object was deleted, want a warning")
 	}
 
 	a.acceptLoss()
 	a.tick(1)
 	if _, err := a.BucketTrouble(); err != nil {
-		t.Errorf("after the acceptance: %v", err)
+		t.Errorf("BucketTrouble after the loss was accepted: got error %v, want none", err)
 	}
 	a.warns("")
 }
@@ -522,7 +523,7 @@ func TestScrubRepairsAMarker(t *testing.T) {
 	a.tick(aPass)
 	a.warns("")
 	if report := prove(t, listen(t, a.Aggregator)); !report.OK() || a.metric("repaired_files_total") != 1 {
-		t.Errorf("a verification finds %v", report.Findings())
+		t.Errorf("verification findings = %v, want an OK report and one repaired file", report.Findings())
 	}
 }
 
@@ -545,7 +546,7 @@ func TestRetentionKeepsRepairedRecordsUntilTheyAreExported(t *testing.T) {
 	a.archive(t, 2*time.Hour)
 	a.ok(errors.Join(a.DeleteOld(), exporter.Pass(t.Context())))
 	if !slices.Equal(r.paths("n1"), numbers(0, scrubRecords)) {
-		t.Errorf("the export sends %v", r.paths("n1"))
+		t.Errorf("exported paths = %v, want all records", r.paths("n1"))
 	}
 
 	a.ok(a.DeleteOld())
@@ -553,10 +554,11 @@ func TestRetentionKeepsRepairedRecordsUntilTheyAreExported(t *testing.T) {
 	kept := must.Get(filepath.Glob(filepath.Join(a.dir, ".damaged", "*")))
 	if left := paths(t, a.Aggregator, collect.Filter{}); left != nil || !slices.Equal(kept, a.files(t, ".changed")) ||
 		len(kept) != 1 {
-		t.Errorf("retention has left the records %v, and the files %v; want only the evidence", left, kept)
+		t.Errorf("after retention: records = %v, files in .damaged = %v; want no records and only the evidence file",
+			left, kept)
 	}
 	if list := must.Get(os.ReadFile(filepath.Join(a.dir, ".damage"))); bytes.Contains(list, []byte("segment")) {
-		t.Errorf("the list of damage still has %s", list)
+		t.Errorf("the .damage file contains %s, want no segment listed", list)
 	}
 }
 
@@ -578,7 +580,7 @@ func TestAnExportReadsARepairedSegmentInSeveralBatches(t *testing.T) {
 	a.restart(nil)
 	a.ok(must.Get(a.NewExporter("siem", r.send)).Pass(t.Context()))
 	if !slices.Equal(r.paths("n1"), numbers(0, records)) {
-		t.Errorf("it sends %v", r.paths("n1"))
+		t.Errorf("exported paths = %v, want each record once and in order", r.paths("n1"))
 	}
 }
 

@@ -142,7 +142,7 @@ const (
 func (s *scrubbed) mend() {
 	s.t.Helper()
 	if woken, err := s.scrubber.Mend(s.t.Context()); !woken || err != nil {
-		s.t.Fatalf("woken: %v, %v", woken, err)
+		s.t.Fatalf("Mend = %v, %v; want true (woken by a reader) and no error", woken, err)
 	}
 }
 
@@ -151,7 +151,7 @@ func (s *scrubbed) mend() {
 func (s *scrubbed) warns(text string) {
 	s.t.Helper()
 	if got := s.scrubber.Trouble(); (got == nil) != (text == "") || got != nil && !strings.Contains(got.Text, text) {
-		s.t.Fatalf("the trouble is %+v, want %q", got, text)
+		s.t.Fatalf("scrubber warning = %+v, want %q", got, text)
 	}
 }
 
@@ -178,7 +178,7 @@ func (s *scrubbed) acceptLoss(others ...*scrubbed) {
 	s.t.Helper()
 	p := s.verify(others...)
 	if p.LossID == "" {
-		s.t.Fatalf("there is no loss to accept: %v", p.Err)
+		s.t.Fatalf("verification found no loss to accept; error: %v", p.Err)
 	}
 	for _, req := range p.AcceptRequests("test") {
 		s.accepted = append(s.accepted, &iapmeshv1.AcceptedLoss{Id: req.Id, Ranges: req.Ranges})
@@ -191,10 +191,10 @@ func (s *scrubbed) isWhole() {
 	s.t.Helper()
 	s.warns("")
 	if got := paths(s.t, s.Aggregator, collect.Filter{Route: "billing"}); !slices.Equal(got, numbers(0, scrubRecords)) {
-		s.t.Errorf("a search finds %v", got)
+		s.t.Errorf("search found the paths %v, want each record once and in order", got)
 	}
 	if report := prove(s.t, listen(s.t, s.Aggregator)); !report.OK() || report.Runs[0].Proved != scrubRecords {
-		s.t.Errorf("a verification finds %+v", report)
+		s.t.Errorf("verification = %+v, want an OK report with all records proved", report)
 	}
 	s.ok(s.CheckSegments(s.t.Context()))
 }

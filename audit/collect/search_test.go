@@ -43,7 +43,7 @@ func readPlainly(t *testing.T, a *archiving, runs []*writtenRun) plainLog {
 			if r = a.writer(w.node).Read(r); time.Until(r.Time) > time.Hour {
 				r = r.With("node_time", r.Time.Format(time.RFC3339Nano))
 				if r.Time = stored[id]; time.Since(r.Time).Abs() > 30*time.Minute {
-					t.Fatalf("%s of next year counts as of %s", id, r.Time)
+					t.Fatalf("record %s, dated next year, has the time %s; want the time at which it was stored", id, r.Time)
 				}
 			}
 			log[w.node] = append(log[w.node], collect.Entry{ID: id, Record: r})
@@ -147,7 +147,8 @@ func (log plainLog) compareSummary(t *testing.T, a *archiving, key string, f col
 	maps.DeleteFunc(got, func(_ [2]string, n uint64) bool { return n == 0 })
 
 	if !maps.Equal(got, want) || !slices.Equal(names, slices.Sorted(maps.Keys(subjects))) || len(resp.Checkpoints) != 2 {
-		t.Errorf("summary of %+v:\n%v, %.20q, %d checkpoints; want\n%v", f, got, names, len(resp.Checkpoints), want)
+		t.Errorf("summary for %+v:\ngot %v, subjects %.20q, %d checkpoints; want 2 checkpoints and\n%v",
+			f, got, names, len(resp.Checkpoints), want)
 	}
 }
 
@@ -166,7 +167,8 @@ func (log plainLog) compareLastOpened(t *testing.T, a *archiving, subject, route
 		got[[2]string{o.Subject, o.Route}] = o.At.Unix()
 	}
 	if err != nil || !reflect.DeepEqual(got, want) {
-		t.Errorf("last opened by %.20q, %q: %d pairs, %v; want %d", subject, route, len(got), err, len(want))
+		t.Errorf("LastOpened(%.20q, %q) differs from the reference: %d pairs, error %v; want %d pairs",
+			subject, route, len(got), err, len(want))
 	}
 }
 
@@ -183,7 +185,7 @@ func (log plainLog) compareRefusals(t *testing.T, a *archiving, from time.Time) 
 		got[fmt.Sprint(c.Minute, c.Route, c.Region, c.Who)] += c.Records
 	}
 	if !maps.Equal(got, want) {
-		t.Errorf("refusals since %s: %d kinds, want %d", from, len(got), len(want))
+		t.Errorf("refusal counts since %s differ from the reference: %d groups, want %d", from, len(got), len(want))
 	}
 }
 
@@ -214,11 +216,12 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 			f := c.filter(records)
 			got, want := entries(t, a.Aggregator, f), log.scan(f)
 			if found += min(len(want), 1); !slices.EqualFunc(got, want, sameEntry) {
-				t.Fatalf("%s: %+v finds %d records, want %d:\n%v\n%v", stage, f, len(got), len(want), brief(got), brief(want))
+				t.Fatalf("%s: filter %+v found %d records, want %d:\ngot  %v\nwant %v",
+					stage, f, len(got), len(want), brief(got), brief(want))
 			}
 		}
 		if found < filters/4 {
-			t.Errorf("%s: only %d of %d filters select something", stage, found, filters)
+			t.Errorf("%s: only %d of %d random filters select a record, want at least a quarter", stage, found, filters)
 		}
 
 		for range filters / 10 {
@@ -239,7 +242,8 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 	a.archive(t, 2*time.Minute)
 	packs, indexes := a.files(t, ".parquet"), a.files(t, ".index")
 	if len(packs) < 12 || len(indexes) > len(packs)-7 {
-		t.Fatalf("%d packs and %d index files: none were merged", len(packs), len(indexes))
+		t.Fatalf("got %d packs and %d index files, want at least 12 packs and at least 7 fewer index files after merging",
+			len(packs), len(indexes))
 	}
 	a.reopen(t)
 	compare("merged, after a restart", 100)

@@ -67,7 +67,7 @@ func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
 
 	check := fullCheck(t, a)
 	if check.Full = false; !check.Prove(t.Context()).OK {
-		t.Error("the records themselves are intact")
+		t.Error("verification without Full failed, want success because the records themselves are intact")
 	}
 
 	var last collect.Progress
@@ -75,15 +75,17 @@ func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
 	p := check.Prove(t.Context())
 	if p.OK || !strings.Contains(p.Err.Error(), "the index of aggregator agg") || len(p.Searches[0].Wrong) != 1 ||
 		len(p.Searches[0].Hidden) == 0 {
-		t.Errorf("%v: %+v", p.Err, p.Searches)
+		t.Errorf("full check: error %v, searches %+v; want a failure that reports one wrong index and hidden records",
+			p.Err, p.Searches)
 	}
 	if want := (collect.Progress{Aggregator: "agg", Done: 1, Of: 1}); last != want {
-		t.Errorf("progress: %+v", last)
+		t.Errorf("last progress = %+v, want %+v", last, want)
 	}
 
 	a.archive(t, 0)
 	if p = check.Prove(t.Context()); !p.OK || p.Searches[0].Files != 1 || p.Searches[0].Searched != 50 {
-		t.Errorf("with a new index: %v: %+v", p.Err, p.Searches)
+		t.Errorf("full check after the index was rebuilt: error %v, searches %+v; want success with 1 file and 50 records searched",
+			p.Err, p.Searches)
 	}
 }
 
@@ -105,10 +107,11 @@ func TestTheFullCheckFailsWhileAnAggregatorIsDown(t *testing.T) {
 
 	if p := check.Prove(t.Context()); p.OK || !strings.Contains(p.Err.Error(), "agg-2 did not respond") ||
 		len(p.Searches) != 1 {
-		t.Errorf("%v: %+v", p.Err, p.Searches)
+		t.Errorf("full check: error %v, searches %+v; want \"agg-2 did not respond\" and one search check",
+			p.Err, p.Searches)
 	}
 	if check.Full = false; !check.Prove(t.Context()).OK {
-		t.Error("the other aggregator has all records")
+		t.Error("verification without Full failed, want success because the other aggregator has all records")
 	}
 }
 
@@ -144,7 +147,7 @@ func TestTheFullCheckDoesNotRelyOnTheAggregatorsWord(t *testing.T) {
 		{"it shows nothing", "do not show records that it stores", func(q *iapmeshv1.QueryRequest) { q.Node = "n9" }},
 		{"retention deletes them meanwhile", "<nil>", func(*iapmeshv1.QueryRequest) {
 			if a.ahead.Store(int64(72 * time.Hour)); a.DeleteOld() != nil || len(a.files(t, ".parquet")) > 0 {
-				t.Error("the records are not deleted")
+				t.Error("DeleteOld failed or left packs behind, want all records deleted")
 			}
 		}},
 	} {
@@ -155,7 +158,7 @@ func TestTheFullCheckDoesNotRelyOnTheAggregatorsWord(t *testing.T) {
 		p := check.Prove(t.Context())
 		if !strings.Contains(fmt.Sprint(p.Err), tc.says) ||
 			!slices.ContainsFunc(p.Searches, func(s collect.SearchCheck) bool { return s.Searched == 50 }) {
-			t.Errorf("%s: %v: %+v", tc.name, p.Err, p.Searches)
+			t.Errorf("%s: got error %v and searches %+v, want %q and 50 records searched", tc.name, p.Err, p.Searches, tc.says)
 		}
 	}
 }

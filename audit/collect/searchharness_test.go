@@ -124,7 +124,7 @@ func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 	}
 
 	if _, acks, err := say(a, w.node, in...); len(acks) != len(in)/2 {
-		t.Fatalf("%d of %d checkpoints are acknowledged: %v", len(acks), len(in)/2, err)
+		t.Fatalf("acknowledged checkpoints = %d, want %d; error: %v", len(acks), len(in)/2, err)
 	}
 }
 

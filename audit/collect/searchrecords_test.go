@@ -61,7 +61,8 @@ func TestQueriesOmitRecordsOfSearches(t *testing.T) {
 
 			var got countingStream
 			if err := a.Query(req, &got); err != nil || got.sent != want || got.matches != want {
-				t.Errorf("%s, %v: %d records, %d matches, want %d: %v", stored, req, got.sent, got.matches, want, err)
+				t.Errorf("%s, query %v: got %d records and %d matches, want %d of each; error: %v",
+					stored, req, got.sent, got.matches, want, err)
 			}
 		}
 	}
@@ -69,7 +70,7 @@ func TestQueriesOmitRecordsOfSearches(t *testing.T) {
 
 	a.archive(t, 48*time.Hour)
 	if len(a.files(t, ".parquet")) == 0 {
-		t.Fatal("there is no pack")
+		t.Fatal("Archive created no pack, want at least one")
 	}
 	check("packs")
 }

@@ -32,7 +32,8 @@ func TestSearchFindsAFleetServer(t *testing.T) {
 				found := entries(t, a.Aggregator, f)
 				isWanted := func(e collect.Entry) bool { return e.ID.Seq == want && e.Matches == 1 }
 				if len(found) != 1 || !slices.ContainsFunc(found, isWanted) {
-					t.Errorf("%s, %q, kind %q: found %+v", stored, text, kind, found)
+					t.Errorf("%s, search for %q with kind %q: found %+v, want record %d as the only match",
+						stored, text, kind, found, want)
 				}
 			}
 		}
@@ -41,7 +42,7 @@ func TestSearchFindsAFleetServer(t *testing.T) {
 
 	a.archive(t, 48*time.Hour)
 	if len(a.files(t, ".parquet")) == 0 {
-		t.Fatal("there is no pack")
+		t.Fatal("Archive created no pack, want at least one")
 	}
 	check("packs")
 }

@@ -35,7 +35,7 @@ func storeOf(t *testing.T, records ...audit.Record) *collect.Aggregator {
 	}
 	h := newHistory("n1", bodies...)
 	if _, answers, err := say(a, "n1", h.framesMessage(), h.note(t, "n1")); len(answers) != 1 {
-		t.Fatalf("%v, %v", answers, err)
+		t.Fatalf("shipping the records: replies %v, error %v; want one reply", answers, err)
 	}
 	return a
 }
@@ -89,17 +89,17 @@ func TestASummaryCountsWhatWasDoneUnderAKey(t *testing.T) {
 		}},
 	}
 	if diff := cmp.Diff(want, got.Keys, protocmp.Transform()); diff != "" {
-		t.Error(diff)
+		t.Errorf("key activity differs (-want +got):\n%s", diff)
 	}
 
 	node, _ := public("n1")
 	aggregator, _ := public("agg")
 	checkpoint, err := audit.OpenCheckpoint(got.Checkpoints["n1"], "n1", node)
 	if err != nil || checkpoint.Size != 10 {
-		t.Errorf("checkpoint at %d: %v", checkpoint.Size, err)
+		t.Errorf("checkpoint in the summary: size %d, error %v; want size 10", checkpoint.Size, err)
 	}
 	if _, err := audit.VerifyCountersignature(got.Checkpoints["n1"], "agg", aggregator); err != nil {
-		t.Error(err)
+		t.Errorf("the checkpoint in the summary has no valid countersignature: %v", err)
 	}
 }
 
@@ -125,10 +125,11 @@ func TestASummaryIsBounded(t *testing.T) {
 		sum += d.Records
 	}
 	if len(k.Decisions) != 4097 || k.Decisions[0].Route != "" || sum != n {
-		t.Errorf("%d counts, the first of route %q, %d in all", len(k.Decisions), k.Decisions[0].Route, sum)
+		t.Errorf("got %d decision counts, the first for route %q, %d records in total; want 4097, the empty overflow route and 4200",
+			len(k.Decisions), k.Decisions[0].Route, sum)
 	}
 	if len(k.Subjects) != 1000 || !k.MoreSubjects {
-		t.Errorf("%d subjects, more: %t", len(k.Subjects), k.MoreSubjects)
+		t.Errorf("subjects = %d, MoreSubjects = %t; want 1000 and true", len(k.Subjects), k.MoreSubjects)
 	}
 }
 
@@ -143,7 +144,7 @@ func TestSummarizeRefusesBadRequests(t *testing.T) {
 	for name, keys := range map[string][]string{"no key": nil, "an empty key": {"k1", ""}, "too many": many} {
 		_, err := a.Summarize(t.Context(), &iapmeshv1.SummarizeRequest{ProvisioningKeys: keys})
 		if !fault.Is(fault.FromStatus(err), fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want Invalid", name, err)
 		}
 	}
 }

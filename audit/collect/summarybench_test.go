@@ -49,7 +49,7 @@ func BenchmarkSummarize(b *testing.B) {
 			for b.Loop() {
 				if len(must.Get(a.Summarize(b.Context(), &iapmeshv1.SummarizeRequest{From: timestamppb.New(from()),
 					ProvisioningKeys: []string{"key-n1", "key-n2", "key-n3"}})).Keys) != len(runs) {
-					b.Fatal("a key is missing")
+					b.Fatal("the summary does not contain all three keys")
 				}
 			}
 			b.ReportMetric((usedCPU(b)-before).Seconds()*1e3/float64(b.N), "cpu-ms/op")

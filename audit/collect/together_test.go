@@ -144,13 +144,13 @@ func TestWhatSeveralAggregatorsHoldIsOneLog(t *testing.T) {
 			found := r.Findings()
 			if tc.want == "" && len(found) != 0 || tc.want != "" &&
 				!slices.ContainsFunc(found, func(f audit.Finding) bool { return f.Kind == tc.want }) {
-				t.Errorf("%s%s: want %q, found %v", name, order, tc.want, found)
+				t.Errorf("%s%s: want finding kind %q (empty means no findings), got %v", name, order, tc.want, found)
 			}
 			if ok := tc.want == "" || tc.want == audit.FindingCopied; r.OK() != ok {
-				t.Errorf("%s%s: OK is %v; found %v", name, order, r.OK(), found)
+				t.Errorf("%s%s: OK() = %v, want %v; findings: %v", name, order, r.OK(), ok, found)
 			}
 			if tc.proved != 0 && r.Runs[0].Proved != tc.proved {
-				t.Errorf("%s%s: %d records proved, want %d; found %v", name, order, r.Runs[0].Proved, tc.proved, found)
+				t.Errorf("%s%s: proved records = %d, want %d; findings: %v", name, order, r.Runs[0].Proved, tc.proved, found)
 			}
 		}
 	}
@@ -172,9 +172,9 @@ func TestAnAggregatorThatBreaksOffHidesNothing(t *testing.T) {
 	r, errs := collect.VerifyTogether([]collect.Answer{broken, answer("b", all.part(20, 50).changed(45))},
 		verifier())
 	if errs[0] == nil || errs[1] != nil {
-		t.Errorf("errors: %v", errs)
+		t.Errorf("errors = %v, want one for the broken stream only", errs)
 	}
 	if r.OK() || r.Runs[0].Proved != 40 {
-		t.Errorf("%+v", r)
+		t.Errorf("report = %+v, want a failure with 40 records proved", r)
 	}
 }

@@ -45,7 +45,8 @@ func TestMergedIndexFilesAreDeletedWhileTheDiskIsFull(t *testing.T) {
 	a.ahead.Add(int64(2 * time.Minute))
 
 	if err := a.Archive(t.Context()); !errors.Is(err, syscall.ENOSPC) || len(a.files(t, ".index")) > before-8 {
-		t.Errorf("%v; %d of %d index files are left", err, len(a.files(t, ".index")), before)
+		t.Errorf("Archive: error %v, %d of %d index files left; want ENOSPC and at least 8 files deleted",
+			err, len(a.files(t, ".index")), before)
 	}
 }
 
@@ -57,13 +58,13 @@ func TestAPackWithoutRoomForItsIndexReplacesItsSegment(t *testing.T) {
 	a.convert.Store(true)
 
 	if err := a.Archive(t.Context()); !errors.Is(err, syscall.ENOSPC) || len(a.files(t, ".segment")) != 1 {
-		t.Errorf("%v, with segments %v", err, a.files(t, ".segment"))
+		t.Errorf("Archive: error %v, segments %v; want ENOSPC and only the open segment", err, a.files(t, ".segment"))
 	}
 	a.holds(t, "without an index", 0, 150)
 
 	a.ahead.Add(int64(2 * time.Hour))
 	if err := a.DeleteOld(); err != nil || len(a.files(t, ".parquet")) > 0 {
-		t.Errorf("%v; retention has left %v", err, a.files(t, ".parquet"))
+		t.Errorf("DeleteOld: error %v, remaining packs %v; want neither", err, a.files(t, ".parquet"))
 	}
 }
 
@@ -79,7 +80,7 @@ func TestTheIndexInMemoryDoesNotGrowWhileNothingCanBeConverted(t *testing.T) {
 	}
 
 	if n, all := a.IndexedInMemory(), len(a.files(t, ".segment")); n > 15 || all < 18 {
-		t.Errorf("%d of %d segments are indexed in memory", n, all)
+		t.Errorf("%d of %d segments are indexed in memory, want at most 15 of at least 18", n, all)
 	}
 	a.holds(t, "afterwards", 0, 200)
 }
@@ -96,7 +97,8 @@ func TestARunThatCannotBeClosedIsNotIndexedInMemory(t *testing.T) {
 	a.convert.Store(true)
 	a.ahead.Add(int64(2 * time.Hour))
 	if err := a.Archive(t.Context()); err == nil || a.IndexedInMemory() > 0 {
-		t.Errorf("%v; %d segments are indexed in memory", err, a.IndexedInMemory())
+		t.Errorf("Archive: error %v, %d segments indexed in memory; want an error and none indexed",
+			err, a.IndexedInMemory())
 	}
 }
 
@@ -113,7 +115,7 @@ func TestRetentionDeletesPacksWhoseRunHasNoDirectory(t *testing.T) {
 
 	a.ahead.Add(int64(72 * time.Hour))
 	if err := a.DeleteOld(); err != nil || len(a.files(t, ".parquet")) > 0 {
-		t.Errorf("%v; retention has left %v", err, a.files(t, ".parquet"))
+		t.Errorf("DeleteOld: error %v, remaining packs %v; want neither", err, a.files(t, ".parquet"))
 	}
 }
 
@@ -154,13 +156,14 @@ func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
 					}
 				}
 				if last != "149" || failure == nil || !strings.Contains(failure.Error(), filepath.Base(path)) {
-					t.Errorf("%s, a search ends with record %q and %v", when, last, failure)
+					t.Errorf("%s: search ended with record %q and error %v, want record 149 and an error that names the pack",
+						when, last, failure)
 				}
 			}
 
 			search("with the index")
 			if check, err := a.CheckIndex(t.Context(), nil); err != nil || check.Wrong != nil {
-				t.Errorf("the index is blamed: %+v, %v", check, err)
+				t.Errorf("CheckIndex = %+v, %v; want the index not to be blamed for the damaged pack", check, err)
 			}
 
 			if err := os.Remove(index); err != nil {
@@ -168,7 +171,7 @@ func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
 			}
 			search("without the index")
 			if err := a.Archive(t.Context()); err == nil {
-				t.Error("the pack was indexed without its records")
+				t.Error("Archive indexed the damaged pack, want an error")
 			}
 
 			if err := os.WriteFile(path, whole, 0o600); err != nil {
@@ -202,7 +205,7 @@ func TestASearchDoesNotFailWhileRecordsAreConvertedAndDeleted(t *testing.T) {
 				step.Wait() // makes the deletion happen between the search's first record and the rest
 			}
 			if err != nil || e.ID.Seq < next {
-				t.Errorf("after record %d comes %d: %v", next, e.ID.Seq, err)
+				t.Errorf("want a record from %d on, got record %d with error %v", next, e.ID.Seq, err)
 			}
 			next = e.ID.Seq + 1
 		}
@@ -210,6 +213,6 @@ func TestASearchDoesNotFailWhileRecordsAreConvertedAndDeleted(t *testing.T) {
 	}
 
 	if len(a.files(t, ".deleted.segment")) == 0 {
-		t.Error("nothing was deleted")
+		t.Error("retention deleted nothing, want at least one deletion marker")
 	}
 }

@@ -35,7 +35,8 @@ func TestLastOpenedKnowsNothingBeforeRecordsThatAreMissing(t *testing.T) {
 		for _, after := range []time.Duration{0, 2 * time.Hour} { // first with segments, then with packs
 			a.archive(t, after)
 			if _, since, err := a.LastOpened(t.Context(), "", ""); err != nil || since.Sub(begin) != tc.since {
-				t.Errorf("%s: whole from %s after the first record, want %s: %v", name, since.Sub(begin), tc.since, err)
+				t.Errorf("%s: the log is complete from %s after the first record, want %s; error: %v",
+					name, since.Sub(begin), tc.since, err)
 			}
 		}
 	}

@@ -29,7 +29,8 @@ func TestOnlyAnExportThatAsksGetsContent(t *testing.T) {
 		for _, body := range append(got.bodies, lines.String()) {
 			if strings.Contains(body, "c2VjcmV0") != asks || strings.Contains(body, e.Record.Content.Salt) != asks ||
 				!strings.Contains(body, e.Record.ContentHash) {
-				t.Errorf("content: %t: %s", asks, body)
+				t.Errorf("Content=%t: exported %s, want the hash always, and the content and salt only if Content is set",
+					asks, body)
 			}
 		}
 	}

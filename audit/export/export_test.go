@@ -53,7 +53,7 @@ func TestLinesAreAppendedToTheFile(t *testing.T) {
 	expect := func(path, want string) {
 		t.Helper()
 		if got, err := os.ReadFile(path); err != nil || string(got) != want {
-			t.Errorf("%s: %q, %v, want %q", filepath.Base(path), got, err, want)
+			t.Errorf("file %s contains %q (error %v), want %q", filepath.Base(path), got, err, want)
 		}
 	}
 
@@ -61,7 +61,7 @@ func TestLinesAreAppendedToTheFile(t *testing.T) {
 	write(2)
 	expect(path, line("0")+line("1")+line("2"))
 	if info, err := os.Stat(path); err != nil || info.Mode() != 0o600 {
-		t.Errorf("mode %v, %v", info.Mode(), err)
+		t.Errorf("file mode = %v, error %v; want 0600", info.Mode(), err)
 	}
 
 	if err := os.Rename(path, path+".1"); err != nil {
@@ -91,7 +91,7 @@ func TestAFileThatCannotBeWrittenIsAnError(t *testing.T) {
 	} {
 		if err := export.New(export.Config{File: path}, io.Discard, nil)(t.Context(),
 			[]collect.Entry{entry(0)}); err == nil || !strings.Contains(err.Error(), path) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want one that names the path", name, err)
 		}
 	}
 }
@@ -101,7 +101,7 @@ func TestStandardOutput(t *testing.T) {
 	var out bytes.Buffer
 	if err := export.New(export.Config{Stdout: true}, &out, nil)(t.Context(), []collect.Entry{entry(0)}); err != nil ||
 		out.String() != line0 || !json.Valid(out.Bytes()) {
-		t.Errorf("%q, %v, want %q", out.String(), err, line0)
+		t.Errorf("output = %q, error %v; want %q", out.String(), err, line0)
 	}
 
 	ctx, cancel := context.WithCancel(t.Context())
@@ -110,7 +110,7 @@ func TestStandardOutput(t *testing.T) {
 	cancel()
 	if err := export.New(export.Config{Stdout: true}, w, nil)(ctx, []collect.Entry{entry(0)}); !errors.Is(err,
 		context.Canceled) {
-		t.Errorf("nobody reads: %v", err)
+		t.Errorf("export to a blocked pipe with a canceled context: got error %v, want context.Canceled", err)
 	}
 }
 
@@ -137,7 +137,7 @@ func TestTheProcessGoesOnIfNobodyReadsStandardOutput(t *testing.T) {
 	process := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
 	process.Env, process.Stdout = append(os.Environ(), child+"=1"), w
 	if err := process.Run(); err != nil {
-		t.Errorf("the process ended: %v", err)
+		t.Errorf("the child process failed, want it to get EPIPE and exit with 0: %v", err)
 	}
 }
 
@@ -192,19 +192,19 @@ func TestSyslog(t *testing.T) {
 		length, after, _ := strings.Cut(rest, " ")
 		n, err := strconv.Atoi(length)
 		if err != nil || n > len(after) {
-			t.Fatalf("no length before %q", rest)
+			t.Fatalf("the message %q has no valid length prefix", rest)
 		}
 		messages, rest = append(messages, after[:n]), after[n:]
 	}
 
 	const head = "1 2026-03-01T12:00:00.000000Z px-1 iapmesh 01988f0e5a3c9d21 "
 	if want := "<110>" + head + "decision - " + strings.TrimSpace(line0); messages[0] != want {
-		t.Errorf("%q, want %q", messages[0], want)
+		t.Errorf("first message = %q, want %q", messages[0], want)
 	}
 	for i, want := range []string{"<110>" + head + "decision - {", "<108>" + head + "decision - {",
 		"<110>" + head + "- - {"} {
 		if !strings.HasPrefix(messages[i], want) {
-			t.Errorf("message %d: %q, want %q first", i, messages[i], want)
+			t.Errorf("message %d = %q, want the prefix %q", i, messages[i], want)
 		}
 	}
 }
@@ -254,7 +254,7 @@ func TestSyslogReceiversThatDoNotTakeTheRecords(t *testing.T) {
 				TLS: export.TLS{CAFile: caFile}}, nil, nil)(ctx, many)
 			if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), l.Addr().String()) ||
 				!strings.Contains(err.Error(), tc.want) {
-				t.Errorf("%v, want %q", err, tc.want)
+				t.Errorf("send: got error %v, want Unavailable with the receiver's address and %q", err, tc.want)
 			}
 		})
 	}

@@ -162,7 +162,7 @@ func TestEveryKindHasAFactCase(t *testing.T) {
 	cases := slices.Collect(maps.Values(factCases()))
 	for _, kind := range auditfacts.StoredKinds() {
 		if !slices.ContainsFunc(cases, func(c factCase) bool { return c.record.Kind == kind }) {
-			t.Errorf("no case has the kind %s", kind)
+			t.Errorf("factCases has no case for the record kind %s", kind)
 		}
 	}
 }
@@ -171,7 +171,7 @@ func wantAttributes(t *testing.T, got, want map[string]string) {
 	t.Helper()
 	for name, value := range want {
 		if actual, found := got[name]; found == (value == "-") || found && actual != value {
-			t.Errorf("%s is %q, want %q", name, actual, value)
+			t.Errorf("attribute %s = %q, want %q", name, actual, value)
 		}
 	}
 }
@@ -253,11 +253,12 @@ func checkSchema(t *testing.T, leaves map[string]any) map[string]string {
 	}
 
 	if (got["activity_id"] == "99") != (got["activity_name"] != "") {
-		t.Errorf("activity_id %s has the name %q", got["activity_id"], got["activity_name"])
+		t.Errorf("activity_id = %s with activity_name = %q, want a name if and only if the ID is 99",
+			got["activity_id"], got["activity_name"])
 	}
 	if ip, found := got["src_endpoint.ip"]; found {
 		if _, err := netip.ParseAddr(ip); err != nil || len(ip) > 40 {
-			t.Errorf("src_endpoint.ip is %q: %v", ip, err)
+			t.Errorf("src_endpoint.ip = %q, want a valid address of at most 40 characters; error: %v", ip, err)
 		}
 	}
 	return got
@@ -304,7 +305,7 @@ func TestOTLPMapsEveryKind(t *testing.T) {
 			}
 			wantAttributes(t, got, tc.otlp)
 			if (record.SeverityNumber == 13) != tc.warning {
-				t.Errorf("the severity is %d, want a warning: %t", record.SeverityNumber, tc.warning)
+				t.Errorf("severity = %d, want warning severity (13) = %t", record.SeverityNumber, tc.warning)
 			}
 		})
 	}
@@ -326,7 +327,7 @@ func TestSyslogSeverityOfEveryKind(t *testing.T) {
 	for name, tc := range factCases() {
 		must.Do(t, send(t.Context(), tc.entries()))
 		if message := <-received; strings.Contains(message, " <108>1 ") != tc.warning {
-			t.Errorf("%s: got %.20q, want a warning: %t", name, message, tc.warning)
+			t.Errorf("%s: message = %.20q, want warning priority <108> = %t", name, message, tc.warning)
 		}
 	}
 }

@@ -103,7 +103,7 @@ func TestOCSF(t *testing.T) {
 
 	var events []map[string]any
 	if err := json.Unmarshal([]byte(r.bodies[0]), &events); err != nil || len(events) != 4 {
-		t.Fatalf("%d events, %v", len(events), err)
+		t.Fatalf("request has %d events, error %v; want 4", len(events), err)
 	}
 	for i, e := range events {
 		record, err := json.Marshal(e["unmapped"])
@@ -112,7 +112,8 @@ func TestOCSF(t *testing.T) {
 		}
 		want := samples()[i].Record
 		if got, err := audit.Decode(record); err != nil || cmp.Diff(got, want) != "" {
-			t.Errorf("event %d has another record: %v %s", i, err, cmp.Diff(got, want))
+			t.Errorf("event %d does not contain the original record: error %v, diff (-got +want):\n%s",
+				i, err, cmp.Diff(got, want))
 		}
 		delete(e, "unmapped")
 	}
@@ -149,7 +150,7 @@ func TestOCSF(t *testing.T) {
 			t.Fatal(err)
 		}
 		if diff := cmp.Diff(want, events[i]); diff != "" {
-			t.Errorf("event %d: %s", i, diff)
+			t.Errorf("event %d differs (-want +got):\n%s", i, diff)
 		}
 	}
 }
@@ -167,7 +168,8 @@ func TestOCSFHasOnlyMethodsOfItsSchema(t *testing.T) {
 		}
 		if body := r.bodies[i]; strings.Contains(body, `"http_method":"`+method+`"`) != (i < 8) ||
 			!strings.Contains(body, `"operation":"`+method+`"`) {
-			t.Errorf("%s: %s", method, body)
+			t.Errorf("method %s: event = %s, want the method in operation, and in http_method only if the schema allows it",
+				method, body)
 		}
 	}
 }
@@ -180,7 +182,7 @@ func TestOTLP(t *testing.T) {
 	send := r.otlp(slog.New(slog.NewTextHandler(&log, nil)))
 
 	if err := send(t.Context(), samples()[3:]); err != nil || log.Len() > 0 {
-		t.Fatal(err, log.String())
+		t.Fatalf("send: got error %v and log %q, want neither", err, log.String())
 	}
 
 	const want = `{"resourceLogs":[{"resource":{"attributes":[{"key":"service.name","value":{"stringValue":"iapmesh"}}]},` +
@@ -194,27 +196,28 @@ func TestOTLP(t *testing.T) {
 		`{"key":"iapmesh.result","value":{"stringValue":"succeeded"}}]}],` +
 		`"scope":{"name":"audit"}}]}]}`
 	if diff := cmp.Diff(want, r.bodies[0]); diff != "" {
-		t.Error(diff)
+		t.Errorf("request body differs (-want +got):\n%s", diff)
 	}
 
 	answer = `{"partialSuccess":{"rejectedLogRecords":"2","errorMessage":"too old` + strings.Repeat("!", 5000) + `"}}`
 	if err := send(t.Context(), samples()); err != nil || !strings.Contains(log.String(), "records=2") ||
 		!strings.Contains(log.String(), "too old") || log.Len() > 1000 {
-		t.Errorf("%v, log %q", err, log.String())
+		t.Errorf("partial success: got error %v and log %q, want no error and a short log entry with the count and reason",
+			err, log.String())
 	}
 	for _, text := range []string{`"traceId":"4bf92f3577b34da6a3ce929d0e0e4736"`, `"value":{"doubleValue":1.5}`,
 		`"value":{"intValue":"200"}`, `{"arrayValue":{"values":[{"stringValue":"billing#0"}]}}`, `"severityNumber":13`} {
 		if !strings.Contains(r.bodies[1], text) {
-			t.Errorf("no %s in %s", text, r.bodies[1])
+			t.Errorf("want %s in the request body, got %s", text, r.bodies[1])
 		}
 	}
 	if strings.Contains(r.bodies[1], `"traceId":"not`) {
-		t.Error("a trace id that is none")
+		t.Error("the request contains the invalid trace ID, want it omitted")
 	}
 
 	answer = "<html>"
 	if err := send(t.Context(), samples()); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("another server: %v", err)
+		t.Errorf("response that is not OTLP: got error %v, want Unavailable", err)
 	}
 }
 
@@ -242,7 +245,7 @@ func TestHTTPReceiversThatDoNotTakeTheRecords(t *testing.T) {
 			err := r.ocsf()(t.Context(), samples())
 			if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), tc.want) ||
 				strings.Contains(err.Error(), "s3cret") || strings.Contains(err.Error(), "t0ken") {
-				t.Errorf("%v, want %q", err, tc.want)
+				t.Errorf("send: got error %v, want Unavailable with %q and without secrets", err, tc.want)
 			}
 		})
 	}

@@ -36,7 +36,7 @@ func TestErrorHasTheReceiversExplanation(t *testing.T) {
 
 			for _, send := range []export.Sender{r.ocsf(), r.otlp(nil)} {
 				if err := send(t.Context(), samples()); err == nil || !strings.HasSuffix(err.Error(), tc.want) {
-					t.Errorf("got %.700v, want it to end with %q", err, tc.want)
+					t.Errorf("send: got error %.700v, want it to end with %q", err, tc.want)
 				}
 			}
 		})
@@ -71,11 +71,11 @@ func TestExplanationHasNoSecrets(t *testing.T) {
 
 		said := fmt.Sprint(err, log.String())
 		if !strings.Contains(said, "cannot index") {
-			t.Errorf("%s: no explanation in %s", name, said)
+			t.Errorf("%s: error and log = %s, want the receiver's explanation", name, said)
 		}
 		for _, secret := range []string{"t0ken", "s3cret", apiKey[:10], content[:20], e.Record.Content.Salt} {
 			if strings.Contains(said, secret) {
-				t.Errorf("%s: %q is in %s", name, secret, said)
+				t.Errorf("%s: the secret %q leaked into the error or log: %s", name, secret, said)
 			}
 		}
 	}
@@ -96,7 +96,7 @@ func TestOTLPPartialSuccessIsReported(t *testing.T) {
 		got := 0
 		ctx := rejections.Count(t.Context(), &got)
 		if err := r.otlp(slog.New(slog.DiscardHandler))(ctx, samples()); err != nil || got != want {
-			t.Errorf("%s: %d rejected, %v; want %d", answer, got, err, want)
+			t.Errorf("response %s: counted %d rejected records, error %v; want %d", answer, got, err, want)
 		}
 	}
 }

@@ -35,14 +35,14 @@ func TestAnonymousShareSurvivesRestartUntilAcknowledged(t *testing.T) {
 	s, stop := running(t, cfg)
 	useAnonymousShare(t, s)
 	if s.Fullness() > 0.25 || s.Healthy() != nil {
-		t.Errorf("fullness %v, health %v", s.Fullness(), s.Healthy())
+		t.Errorf("fullness = %v, health = %v; want at most 0.25 and no error", s.Fullness(), s.Healthy())
 	}
 	name, size := s.RunName(), s.Depth()
 	stop()
 
 	s, _ = running(t, cfg)
 	if err := s.AdmitsAnonymous(); !fault.Is(err, fault.Exhausted) {
-		t.Fatalf("after a restart: %v", err)
+		t.Fatalf("AdmitsAnonymous after a restart: got error %v, want Exhausted", err)
 	}
 
 	shipped := read(t, s, nil, name, size)[name]
@@ -51,7 +51,7 @@ func TestAnonymousShareSurvivesRestartUntilAcknowledged(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := s.AdmitsAnonymous(); err != nil {
-		t.Errorf("after the acknowledgement: %v", err)
+		t.Errorf("AdmitsAnonymous after the acknowledgement: got error %v, want none", err)
 	}
 }
 
@@ -71,7 +71,8 @@ func TestAnonymousShareCoversThePathInAnOutcome(t *testing.T) {
 	}
 
 	if share := cfg.MaxBytes / 4; written > share+2*int64(len(record.Path)) {
-		t.Errorf("admitted requests for %d bytes of records, but the share is %d", written, share)
+		t.Errorf("the admitted requests write %d bytes of records, want at most the share of %d plus one request",
+			written, share)
 	}
 }
 
@@ -85,7 +86,7 @@ func TestUsersDoNotUseTheAnonymousShare(t *testing.T) {
 
 	s, _ = running(t, cfg)
 	if after := s.AdmitsAnonymous(); before != nil || after != nil {
-		t.Errorf("%v; after a restart: %v", before, after)
+		t.Errorf("AdmitsAnonymous = %v before and %v after a restart, want no error in both cases", before, after)
 	}
 }
 
@@ -110,6 +111,6 @@ func TestRefusalsAndGapsBeyondTheShareAreOnlyCounted(t *testing.T) {
 	s, _ = running(t, cfg)
 	got := read(t, s, nil, name, size+2)[name].records[size:]
 	if len(got) != 2 || got[0].Refusals == nil || got[0].Refusals.Count != 5 || got[1].Gap.Count != 5 {
-		t.Errorf("%+v, want one count of refusals and one gap", got)
+		t.Errorf("records beyond the share = %+v, want one refusal count and one gap, of 5 each", got)
 	}
 }

@@ -14,7 +14,7 @@ func TestTheEndIsTheSameInMemoryAndOnDisk(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	if _, err := spool.ReadEnd(dir); !fault.Is(err, fault.NotFound) {
-		t.Errorf("an empty directory: %v", err)
+		t.Errorf("ReadEnd of an empty directory: got error %v, want NotFound", err)
 	}
 
 	for range 2 { // the second run follows a run that was not completely shipped
@@ -32,7 +32,7 @@ func TestTheEndIsTheSameInMemoryAndOnDisk(t *testing.T) {
 		stop()
 		want := spool.End{Run: run, Size: 3, Stored: 2}
 		if read, err := spool.ReadEnd(dir); err != nil || read != want || s.End() != want {
-			t.Errorf("on disk %+v (%v), in memory %+v, want %+v", read, err, s.End(), want)
+			t.Errorf("end on disk = %+v (error %v), in memory = %+v; want %+v", read, err, s.End(), want)
 		}
 	}
 }
@@ -61,7 +61,7 @@ func TestTheLastRecordsAreSignedAlsoWithSmallerSegments(t *testing.T) {
 	}
 	checkpoint := bytes.LastIndex(data, []byte("iapmesh/audit/v1/"))
 	if checkpoint < segmentBytes {
-		t.Fatalf("the last checkpoint is at %d", checkpoint)
+		t.Fatalf("the last checkpoint is at offset %d, want it beyond the smaller segment size", checkpoint)
 	}
 	clear(data[checkpoint:]) // simulates a crash before the checkpoint was written
 	if err := os.WriteFile(path, data, 0o600); err != nil {

@@ -17,7 +17,7 @@ func TestANewerSpoolIsLeftAlone(t *testing.T) {
 	_, stop := running(t, config(dir))
 	stop()
 	if got, err := os.ReadFile(filepath.Join(dir, "owner")); !strings.Contains(string(got), `"version":1,`) {
-		t.Errorf("a new spool does not tell its format: %s, %v", got, err)
+		t.Errorf("owner file of a new spool = %s, error %v; want version 1", got, err)
 	}
 
 	dir = t.TempDir()
@@ -29,14 +29,14 @@ func TestANewerSpoolIsLeftAlone(t *testing.T) {
 	}
 
 	if _, err := spool.Open(config(dir)); !errors.Is(err, fileformat.ErrNewer) {
-		t.Errorf("open: %v, want that it is newer", err)
+		t.Errorf("Open: got error %v, want ErrNewer", err)
 	}
 	for name, want := range files {
 		if got, err := os.ReadFile(filepath.Join(dir, name)); err != nil || string(got) != want {
-			t.Errorf("%s has become %.80q, %v", name, got, err)
+			t.Errorf("file %s contains %.80q, error %v; want it unchanged", name, got, err)
 		}
 	}
 	if all, err := os.ReadDir(dir); err != nil || len(all) != len(files) {
-		t.Errorf("the directory has %v, %v", all, err)
+		t.Errorf("directory contains %v, error %v; want only the original files", all, err)
 	}
 }

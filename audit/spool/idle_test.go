@@ -33,7 +33,7 @@ func TestWhenCheckpointsAreSigned(t *testing.T) {
 				previous = item.Checkpoint
 				c, err := audit.Peek(item.Checkpoint)
 				if after := time.Since(last); err != nil || after < least || after > most {
-					t.Fatalf("%s: a checkpoint after %s: %v", what, after, err)
+					t.Fatalf("%s: checkpoint came after %s with error %v, want it between %s and %s", what, after, err, least, most)
 				}
 				last = time.Now()
 				return c

@@ -104,33 +104,33 @@ func TestNothingDurableIsLostByKill9(t *testing.T) {
 		}
 
 		if err := child.Wait(); !killed {
-			t.Fatalf("life %d ended by itself: %v", life, err)
+			t.Fatalf("child process %d exited before it was killed: %v", life, err)
 		}
 	}
 
 	s, _ := running(t, config(dir))
 	auditLogs := read(t, s, nil, s.RunName(), 1)
 	if len(acknowledged) != 3 || len(auditLogs) != 4 {
-		t.Fatalf("%d runs acknowledged, %d found", len(acknowledged), len(auditLogs))
+		t.Fatalf("acknowledged runs = %d, runs in the spool = %d; want 3 and 4", len(acknowledged), len(auditLogs))
 	}
 
 	for run, seqs := range acknowledged {
 		tr := auditLogs[run]
 		if tr == nil {
-			t.Fatalf("run %s is lost", run)
+			t.Fatalf("run %s is missing from the spool", run)
 		}
 		if tr.proved != uint64(len(tr.records)) {
-			t.Errorf("run %s: %d records, %d proved", run, len(tr.records), tr.proved)
+			t.Errorf("run %s: %d records, %d proved; want all proved", run, len(tr.records), tr.proved)
 		}
 		for seq, path := range seqs {
 			if seq >= uint64(len(tr.records)) || tr.records[seq].Path != path {
-				t.Fatalf("run %s: record %d was reported durable and is not there", run, seq)
+				t.Fatalf("run %s: record %d was reported as durable but is missing", run, seq)
 			}
 		}
 	}
 
 	if first := auditLogs[s.RunName()].records[0]; first.Kind != audit.KindRun ||
 		acknowledged[first.Detail["previous_run"]] == nil {
-		t.Errorf("first record of the last run: %+v", first)
+		t.Errorf("first record of the last run = %+v, want a run record that names a killed run", first)
 	}
 }

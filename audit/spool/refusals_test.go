@@ -37,12 +37,12 @@ func TestRefusalsAreCountedPerSource(t *testing.T) {
 	for _, rec := range read(t, s, nil, s.RunName(), 4)[s.RunName()].records[1:] {
 		if rec.Kind != audit.KindRefusals || rec.Refusals.Reason != "no session" ||
 			rec.Refusals.From.After(rec.Refusals.To) {
-			t.Errorf("%+v", rec)
+			t.Errorf("record = %+v, want a refusal count with the reason \"no session\" and a valid time span", rec)
 		}
 		got[rec.SourceIP] = rec.Refusals.Count
 	}
 	if len(got) != 3 || got["203.0.113.7"] != 2000 || got["2001:db8::/64"] != 2 || got[""] != 1 {
-		t.Errorf("%v", got)
+		t.Errorf("refusals by source = %v, want 2000 for 203.0.113.7, 2 for 2001:db8::/64 and 1 without a source", got)
 	}
 }
 
@@ -71,13 +71,14 @@ func TestTheFirstRefusalsOfASourceHaveARecordEach(t *testing.T) {
 	count := records[len(records)-1]
 	if len(records) != 61 || records[59].RequestID != "id-59" || records[59].Reason != "no\ncookie" ||
 		count.Kind != audit.KindRefusals || count.Refusals.Count != 940 || count.SourceIP != "2001::/64" {
-		t.Errorf("%d records, the last: %+v", len(records), count)
+		t.Errorf("got %d records, the last being %+v; want 60 refusals and then a count of 940 for 2001::/64",
+			len(records), count)
 	}
 
 	lines := strings.Split(strings.TrimSpace(log.String()), "\n")
 	if len(lines) != 61 || !strings.Contains(lines[59], `request_id=id-59 status=403 host="" reason="no\ncookie"`) ||
 		!strings.Contains(lines[60], "request_id=has-one") {
-		t.Errorf("%d lines: %s", len(lines), log.String())
+		t.Errorf("log has %d lines, want 61 that end with the requests id-59 and has-one: %s", len(lines), log.String())
 	}
 }
 
@@ -98,7 +99,7 @@ func TestCountKeepsTheRouteAndKeyOfItsRefusals(t *testing.T) {
 	count := read(t, s, nil, s.RunName(), 62)[s.RunName()].records[61]
 	if count.Refusals.Count != 40 || count.Decision != audit.Deny || count.Route != "billing" ||
 		count.Detail["key"] != "k1" || count.Detail["caller"] != "service/ci" {
-		t.Errorf("%+v", count)
+		t.Errorf("count record = %+v, want 40 denials for route billing, key k1 and caller service/ci", count)
 	}
 }
 
@@ -121,7 +122,7 @@ func TestAFloodOfSourcesIsBounded(t *testing.T) {
 		total += rec.Refusals.Count
 	}
 	if len(records) != 1025 || total != 50_000 {
-		t.Errorf("%d records for %d refusals", len(records), total)
+		t.Errorf("got %d records that count %d refusals, want 1025 and 50000", len(records), total)
 	}
 }
 

@@ -25,7 +25,7 @@ func fill(t *testing.T, s *spool.Spool, r func(int) *audit.Record) error {
 			continue
 		}
 		if s.Bytes() < 2*segmentBytes { // the spool is not full; its next segment is just not ready yet
-			eventually(t, "the second segment", func() bool { return s.Bytes() >= 2*segmentBytes })
+			eventually(t, "the second segment is allocated", func() bool { return s.Bytes() >= 2*segmentBytes })
 			continue
 		}
 		if s.Healthy() == nil { // the next segment has become ready in the meantime
@@ -39,7 +39,7 @@ func fill(t *testing.T, s *spool.Spool, r func(int) *audit.Record) error {
 		}
 		return err
 	}
-	t.Fatal("the spool never refused")
+	t.Fatal("the spool accepted 100,000 records, want it to fill up")
 	return nil
 }
 
@@ -50,16 +50,16 @@ func TestAFullSpoolKeepsRoomForDenialsAndGaps(t *testing.T) {
 	s, _ := running(t, cfg)
 
 	if err := fill(t, s, decision); !fault.Is(err, fault.Exhausted) {
-		t.Fatalf("full: %v", err)
+		t.Fatalf("Append to a full spool: got error %v, want Exhausted", err)
 	}
 	if err := s.Healthy(); !fault.Is(err, fault.Exhausted) {
-		t.Errorf("healthy: %v", err)
+		t.Errorf("Healthy on a full spool: got error %v, want Exhausted", err)
 	}
 
 	durable(t, s, denial(1))
 	s.Gap("billing", "spool full")
 	s.Gap("billing", "spool full")
-	eventually(t, "the gap", func() bool { // in one record, or in two if a second boundary fell between them
+	eventually(t, "both gaps are recorded", func() bool { // in one record, or in two if a second boundary fell between them
 		var count uint64
 		for _, r := range read(t, s, nil, s.RunName(), s.Depth())[s.RunName()].records {
 			if r.Kind == audit.KindGap && r.Gap.Route == "billing" && r.Gap.Reason == "spool full" {
@@ -71,11 +71,11 @@ func TestAFullSpoolKeepsRoomForDenialsAndGaps(t *testing.T) {
 
 	// A flood of denials is refused before it uses up the space reserved for gap records.
 	if err := fill(t, s, denial); !fault.Is(err, fault.Exhausted) {
-		t.Fatalf("denials: %v", err)
+		t.Fatalf("flood of denials: got error %v, want Exhausted", err)
 	}
 	before := s.Depth()
 	s.Gap("billing", "spool full")
-	eventually(t, "another gap record", func() bool { return s.Depth() == before+1 })
+	eventually(t, "another gap record is written", func() bool { return s.Depth() == before+1 })
 }
 
 func TestAcknowledgedRoomIsUsedAgain(t *testing.T) {
@@ -87,32 +87,32 @@ func TestAcknowledgedRoomIsUsedAgain(t *testing.T) {
 	var acknowledged uint64
 	for round := range 4 {
 		if err := fill(t, s, decision); !fault.Is(err, fault.Exhausted) {
-			t.Fatalf("round %d: %v", round, err)
+			t.Fatalf("round %d: filling the spool: got error %v, want Exhausted", round, err)
 		}
 
 		tr := read(t, s, nil, s.RunName(), acknowledged+s.Depth())[s.RunName()]
 		acknowledged = tr.proved
 		run, _ := audit.ParseRun(s.RunName())
 		if err := s.Acknowledge(run, tr.proved, audit.Hash{1}, nil); !fault.Is(err, fault.Conflict) {
-			t.Fatalf("another root: %v", err)
+			t.Fatalf("Acknowledge with the wrong root: got error %v, want Conflict", err)
 		}
 		if err := s.Acknowledge(run, tr.proved+1, tr.root, nil); !fault.Is(err, fault.Invalid) {
-			t.Fatalf("a size that was not shipped: %v", err)
+			t.Fatalf("Acknowledge of more records than were shipped: got error %v, want Invalid", err)
 		}
 
 		if err := s.Acknowledge(run, tr.proved, tr.root, nil); err != nil {
 			t.Fatal(err)
 		}
 		if d := s.Depth(); d != 0 {
-			t.Fatalf("depth %d after acknowledgement", d)
+			t.Fatalf("depth after the acknowledgement = %d, want 0", d)
 		}
-		eventually(t, "room again", func() bool { return s.Healthy() == nil })
+		eventually(t, "the spool has free space again", func() bool { return s.Healthy() == nil })
 	}
 
 	stop()
 	s, _ = running(t, cfg)
 	if d := s.Depth(); d > 1 { // allows for the first record of the new run
-		t.Errorf("depth %d after restart: the acknowledgement was forgotten", d)
+		t.Errorf("depth after a restart = %d, want at most 1: the acknowledgement must persist", d)
 	}
 }
 
@@ -162,24 +162,24 @@ func TestASyncThatFailsPoisonsTheSpool(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := ticket.Wait(t.Context()); !fault.Is(err, fault.Unavailable) || !errors.Is(err, syscall.EIO) {
-		t.Fatalf("wait: %v", err)
+		t.Fatalf("Wait after a failed sync: got error %v, want Unavailable wrapping EIO", err)
 	}
 
 	disk.badSync.Store(false) // the spool must not trust the disk even though it works again
 	if _, err := s.Append(decision(3)); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("append: %v", err)
+		t.Errorf("Append after a failed sync: got error %v, want Unavailable", err)
 	}
 	if err := s.Healthy(); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("healthy: %v", err)
+		t.Errorf("Healthy after a failed sync: got error %v, want Unavailable", err)
 	}
 
 	stop()
 	s, _ = running(t, cfg)
 	if s.RunName() == kept.Run {
-		t.Error("the run goes on after a sync that failed")
+		t.Error("the spool continued the same run after a failed sync, want a new run")
 	}
 	if tr := read(t, s, nil, s.RunName(), 1)[kept.Run]; tr.proved < kept.Seq+1 {
-		t.Errorf("proved %d: the durable record %d is lost", tr.proved, kept.Seq)
+		t.Errorf("the old run is proved up to %d, want it to include the durable record %d", tr.proved, kept.Seq)
 	}
 }
 
@@ -189,20 +189,20 @@ func TestAFullDiskRefusesAndRecovers(t *testing.T) {
 	cfg := config(t.TempDir())
 	cfg.OpenFile = disk.open
 	s, _ := running(t, cfg)
-	eventually(t, "a segment ahead", func() bool { return s.Bytes() >= 2*segmentBytes })
+	eventually(t, "the next segment is preallocated", func() bool { return s.Bytes() >= 2*segmentBytes })
 
 	disk.noSpace.Store(true)
 	// A segment whose space was already allocated may still become ready, so fill the spool repeatedly.
-	eventually(t, "the disk's own reason", func() bool {
+	eventually(t, "Healthy reports ENOSPC", func() bool {
 		if err := fill(t, s, decision); !fault.Is(err, fault.Exhausted) {
-			t.Fatalf("full disk: %v", err)
+			t.Fatalf("Append on a full disk: got error %v, want Exhausted", err)
 		}
 		return errors.Is(s.Healthy(), syscall.ENOSPC)
 	})
 
 	durable(t, s, denial(1))
 	disk.noSpace.Store(false)
-	eventually(t, "room again", func() bool { return s.Healthy() == nil })
+	eventually(t, "the spool has free space again", func() bool { return s.Healthy() == nil })
 	durable(t, s, decision(1))
 }
 
@@ -218,10 +218,10 @@ func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
 				cfg.MaxBytes = 2 * segmentBytes
 			}
 			s, _ := running(t, cfg)
-			eventually(t, "a segment ahead", func() bool { return s.Bytes() >= 2*segmentBytes })
+			eventually(t, "the next segment is preallocated", func() bool { return s.Bytes() >= 2*segmentBytes })
 
 			disk.noSpace.Store(fullDisk)
-			eventually(t, "the last segment", func() bool {
+			eventually(t, "the last segment is full", func() bool {
 				_ = fill(t, s, decision)
 				return !fullDisk || errors.Is(s.Healthy(), syscall.ENOSPC)
 			})
@@ -239,7 +239,7 @@ func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
 			save := of(audit.KindAdmin, "admin/ana", "action", "snapshot.save")
 			for i := range 20 {
 				if err := s.Admits(*save(i)); err != nil {
-					t.Fatalf("record %d: %v", i, err)
+					t.Fatalf("Admits refused admin record %d, want it to fit in the reserve: %v", i, err)
 				}
 				durable(t, s, save(i))
 			}
@@ -247,14 +247,14 @@ func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
 			_ = fill(t, s, save)
 			// Use a longer record here, because the length of a record varies with its timestamp.
 			if err := s.Admits(*of(audit.KindAdmin, "admin/ana", "action", "snapshot.save, and more")(0)); !fault.Is(err, fault.Exhausted) {
-				t.Errorf("when the reserve is used up: %v", err)
+				t.Errorf("Admits after the reserve is used up: got error %v, want Exhausted", err)
 			}
 
 			before := s.Depth()
 			s.Gap("", "full")
 			<-s.Hasten()
 			if s.Depth() != before+1 {
-				t.Error("the leader has taken the room of the gaps")
+				t.Error("no gap record was written, want the leader's records to leave space for it")
 			}
 		})
 	}

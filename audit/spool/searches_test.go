@@ -16,7 +16,7 @@ func TestSearchesLeaveTheReserveFree(t *testing.T) {
 	} {
 		r := &audit.Record{Kind: audit.KindAdmin, Detail: map[string]string{"action": action}}
 		if got := s.keepFree(r); got != want {
-			t.Errorf("%s must leave %d bytes free, want %d", action, got, want)
+			t.Errorf("keepFree for action %s = %d bytes, want %d", action, got, want)
 		}
 	}
 }

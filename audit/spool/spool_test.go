@@ -45,7 +45,7 @@ func running(t testing.TB, cfg spool.Config) (s *spool.Spool, stop func()) {
 		poisoned := fault.Is(s.Healthy(), fault.Unavailable)
 		cancel()
 		if err := <-done; err != nil && !poisoned {
-			t.Errorf("run: %v", err)
+			t.Errorf("Run returned an unexpected error: %v", err)
 		}
 	})
 	t.Cleanup(stop)
@@ -113,7 +113,7 @@ func read(
 		for b := item.Frames; len(b) > 0; {
 			f, n, err := audit.DecodeFrame(b)
 			if err != nil || n == 0 {
-				t.Fatalf("frame: %v", err)
+				t.Fatalf("DecodeFrame failed on data from the reader: %v", err)
 			}
 			b = b[n:]
 			if f.Kind == audit.EdgeFrame {
@@ -125,7 +125,7 @@ func read(
 			}
 
 			if f.Seq != tr.tree.Size() {
-				t.Fatalf("run %s: record %d, want %d", name, f.Seq, tr.tree.Size())
+				t.Fatalf("run %s: next record = %d, want %d", name, f.Seq, tr.tree.Size())
 			}
 			tr.tree.Append(audit.LeafHash(f.Body))
 			tr.roots[tr.tree.Size()] = tr.tree.Root()
@@ -142,7 +142,7 @@ func read(
 				t.Fatal(err)
 			}
 			if root, ok := tr.roots[c.Size]; ok && root != c.Root {
-				t.Fatalf("run %s: root at %d does not match", name, c.Size)
+				t.Fatalf("run %s: the signed root at size %d does not match the records", name, c.Size)
 			}
 			tr.proved, tr.root = c.Size, c.Root
 			if name == run && c.Size >= size {
@@ -161,7 +161,7 @@ func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 	t.Parallel()
 	s, _ := running(t, config(t.TempDir()))
 	// Wait for more space than the records need.
-	eventually(t, "segments ahead", func() bool { return s.Bytes() >= 4*segmentBytes })
+	eventually(t, "four segments are preallocated", func() bool { return s.Bytes() >= 4*segmentBytes })
 
 	var wg sync.WaitGroup
 	for p := range 8 {
@@ -187,21 +187,22 @@ func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 	tr := read(t, s, nil, s.RunName(), 4001)[s.RunName()]
 	if len(tr.records) != 4001 || tr.records[0].Kind != audit.KindRun || len(tr.records[0].Detail) != 1 ||
 		tr.records[0].Detail["version"] == "" {
-		t.Fatalf("%d records, first %+v", len(tr.records), tr.records[0])
+		t.Fatalf("got %d records starting with %+v, want 4001 starting with a run record that has only the version",
+			len(tr.records), tr.records[0])
 	}
 
 	seen := map[string]bool{}
 	for _, r := range tr.records[1:] {
 		seen[r.Path] = true
 		if r.Node != "n1" || r.Region != "eu-west" || r.Time.IsZero() {
-			t.Fatalf("not filled in: %+v", r)
+			t.Fatalf("record = %+v, want the spool to fill in the node, region and time", r)
 		}
 	}
 	if len(seen) != 4000 {
-		t.Errorf("%d different records of 4000", len(seen))
+		t.Errorf("distinct records = %d, want 4000", len(seen))
 	}
 	if d := s.Depth(); d != 4001 {
-		t.Errorf("depth %d", d)
+		t.Errorf("depth = %d, want 4001", d)
 	}
 }
 
@@ -216,18 +217,18 @@ func TestEachStartBeginsARunThatNamesTheLast(t *testing.T) {
 
 	s, _ = running(t, config(dir))
 	if s.RunName() <= id.Run {
-		t.Fatalf("run %s after %s", s.RunName(), id.Run)
+		t.Fatalf("new run = %s, want it to sort after the previous run %s", s.RunName(), id.Run)
 	}
 
 	auditLogs := read(t, s, nil, s.RunName(), 1)
 	was, is := auditLogs[id.Run], auditLogs[s.RunName()]
 	if was.proved != 2 {
-		t.Errorf("the last run is proved up to %d, want 2", was.proved)
+		t.Errorf("the previous run is proved up to %d, want 2", was.proved)
 	}
 	d := is.records[0].Detail
 	if d["previous_run"] != id.Run || d["previous_size"] != "2" ||
 		d["previous_root"] != fmt.Sprintf("%x", was.root[:]) {
-		t.Errorf("first record: %v", d)
+		t.Errorf("detail of the first record = %v, want the previous run's name, size and root", d)
 	}
 }
 
@@ -243,7 +244,7 @@ func TestManyStartsTakeLittleRoom(t *testing.T) {
 
 	s, _ := running(t, cfg)
 	if got := s.Fullness(); s.Depth() < 40 || got > 0.1 {
-		t.Errorf("%d records take %.2f of the room", s.Depth(), got)
+		t.Errorf("depth = %d, fullness = %.2f; want at least 40 records in at most 0.10 of the space", s.Depth(), got)
 	}
 }
 
@@ -267,21 +268,21 @@ func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 		t.Fatal(err)
 	}
 	if s.RunName() <= ids[0].Run {
-		t.Fatalf("run %s after %s", s.RunName(), ids[0].Run)
+		t.Fatalf("new run = %s, want it to sort after the old run %s", s.RunName(), ids[0].Run)
 	}
 
 	auditLogs := read(t, s, nil, s.RunName(), 4)
 	if auditLogs[ids[0].Run] != nil {
-		t.Error("the old run is read again")
+		t.Error("the reader still returns the old run, want only the new one")
 	}
 	records := auditLogs[s.RunName()].records
 	if len(records) != 4 || records[0].Detail["previous_run"] != ids[0].Run {
-		t.Fatalf("%+v", records)
+		t.Fatalf("records of the new run = %+v, want 4, the first naming the old run", records)
 	}
 	for i, r := range records[1:] {
 		if r.Detail["of"] != ids[2+i].String() || r.Path != decision(2+i).Path || r.Content == nil ||
 			string(r.Content.Data) != r.Path {
-			t.Errorf("%+v, want a repetition of %v", r, ids[2+i])
+			t.Errorf("record = %+v, want a repetition of %v with its content", r, ids[2+i])
 		}
 	}
 }
@@ -334,10 +335,10 @@ func TestATornEndIsCutOffAndProved(t *testing.T) {
 				want = 10
 			}
 			if got := read(t, s, nil, s.RunName(), 1)[run]; got.proved != want || uint64(len(got.records)) != want {
-				t.Errorf("%d records, proved %d, want %d", len(got.records), got.proved, want)
+				t.Errorf("recovered %d records with %d proved, want %d of each", len(got.records), got.proved, want)
 			}
 			if s.Depth() < want {
-				t.Errorf("depth %d", s.Depth())
+				t.Errorf("depth = %d, want at least %d", s.Depth(), want)
 			}
 		})
 	}
@@ -347,7 +348,7 @@ func segments(t testing.TB, dir string) []string {
 	t.Helper()
 	names, err := filepath.Glob(filepath.Join(dir, "*.segment"))
 	if err != nil || len(names) == 0 {
-		t.Fatalf("segments: %v, %v", names, err)
+		t.Fatalf("segment files = %v, error %v; want at least one file", names, err)
 	}
 	return names
 }
@@ -367,7 +368,7 @@ func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
 
 	names := segments(t, dir)
 	if len(names) < 3 {
-		t.Fatalf("%d segments, the test needs 3", len(names))
+		t.Fatalf("segments = %d, want at least 3 for this test", len(names))
 	}
 	f, err := os.OpenFile(names[0], os.O_RDWR, 0)
 	if err != nil {
@@ -389,10 +390,10 @@ func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
 		}
 	}
 	if lost == 0 {
-		t.Error("no gap record")
+		t.Error("the new run has no gap record, want one for the damaged segment")
 	}
 	if missing := auditLogs[last.Run].missing; lost != missing {
-		t.Errorf("the gap record counts %d, the reader missed %d", lost, missing)
+		t.Errorf("the gap record counts %d lost records, want the %d that the reader missed", lost, missing)
 	}
 }
 
@@ -401,7 +402,7 @@ func TestASecondProcessIsRefused(t *testing.T) {
 	dir := t.TempDir()
 	running(t, config(dir))
 	if _, err := spool.Open(config(dir)); !fault.Is(err, fault.Conflict) {
-		t.Errorf("second open: %v", err)
+		t.Errorf("second Open: got error %v, want Conflict", err)
 	}
 }
 
@@ -414,7 +415,7 @@ func TestAnotherNodesDirectoryIsRefused(t *testing.T) {
 	other := config(dir)
 	other.Node = "n2"
 	if _, err := spool.Open(other); !fault.Is(err, fault.Conflict) {
-		t.Errorf("open as n2: %v", err)
+		t.Errorf("Open as n2: got error %v, want Conflict", err)
 	}
 }
 
@@ -423,11 +424,11 @@ func TestConfigReportsAllThatIsWrong(t *testing.T) {
 	err := spool.Config{SegmentBytes: 1, MaxBytes: 1, Reserve: 99}.Validate()
 	for _, field := range []string{"dir", "node", "mesh", "signer", "segment_bytes", "reserve"} {
 		if err == nil || !strings.Contains(err.Error(), field+":") {
-			t.Errorf("%s is not reported: %v", field, err)
+			t.Errorf("Validate does not report the invalid field %s; got error %v", field, err)
 		}
 	}
 
 	if err := config("x").Validate(); err != nil {
-		t.Error(err)
+		t.Errorf("Validate rejected a valid configuration: %v", err)
 	}
 }

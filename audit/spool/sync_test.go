@@ -44,13 +44,13 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 
 			synctest.Wait()
 			if n := disk.syncs.Load() - before; n != 0 {
-				t.Errorf("%d syncs at once", n)
+				t.Errorf("syncs immediately after Append = %d, want 0", n)
 			}
 
 			time.Sleep(25 * time.Millisecond)
 			synctest.Wait()
 			if n := disk.syncs.Load() - before; n != 1 || s.Depth() != 11 {
-				t.Errorf("%d syncs after 25 ms, %d records on disk", n, s.Depth())
+				t.Errorf("after 25 ms: %d syncs and %d records on disk, want 1 and 11", n, s.Depth())
 			}
 		},
 		"one request after another: at once": func(t *testing.T, s *spool.Spool, disk *countingDisk) {
@@ -59,7 +59,7 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 				durable(t, s, decision(i))
 			}
 			if n, took := disk.syncs.Load()-before, time.Since(start); n != 10 || took != 0 {
-				t.Errorf("%d syncs in %s", n, took)
+				t.Errorf("10 sequential requests caused %d syncs in %s, want 10 without delay", n, took)
 			}
 		},
 		"fewer requests than before: 1 ms later": func(t *testing.T, s *spool.Spool, disk *countingDisk) {

@@ -114,16 +114,18 @@ func TestManInTheMiddleGetsNoUsableSignature(t *testing.T) {
 	plain := mesh.serve(mesh.certificate(false), relay)
 	if _, err := enroll.Join(within(t, 300*time.Millisecond), mesh.request(plain)); err == nil ||
 		passed.Load() != 0 {
-		t.Errorf("behind a plain node: %v, after %d signatures passed", err, passed.Load())
+		t.Errorf("Join through an ordinary node: error %v, %d requests relayed; want an error and none relayed",
+			err, passed.Load())
 	}
 
 	stolen := mesh.serve(mesh.certificate(true), relay)
 	if _, err := enroll.Join(soon(t), mesh.request(stolen)); !fault.Is(err, fault.Unauthenticated) ||
 		!strings.Contains(err.Error(), "terminates TLS in between") {
-		t.Errorf("behind a stolen control node's certificate: %v, want what to do about it", err)
+		t.Errorf("Join through a stolen control node certificate: got error %v, want Unauthenticated with a hint about TLS termination",
+			err)
 	}
 	if passed.Load() != 1 || len(mesh.nodes) != 0 {
-		t.Errorf("%d passed through, nodes %v", passed.Load(), mesh.nodes)
+		t.Errorf("relayed requests = %d, admitted nodes = %v; want 1 and none", passed.Load(), mesh.nodes)
 	}
 }
 
@@ -169,9 +171,9 @@ func TestReplayedAndReorderedMessages(t *testing.T) {
 		err := step.conn.join(t, step.req)
 		switch {
 		case step.want == 0 && err != nil:
-			t.Errorf("%s: %v", step.name, err)
+			t.Errorf("%s: got error %v, want the join admitted", step.name, err)
 		case step.want != 0 && !fault.Is(err, step.want):
-			t.Errorf("%s: %v, want %v", step.name, err, step.want)
+			t.Errorf("%s: got error %v, want %v", step.name, err, step.want)
 		}
 	}
 
@@ -179,7 +181,7 @@ func TestReplayedAndReorderedMessages(t *testing.T) {
 	defer mesh.mu.Unlock()
 	if len(mesh.nodes) != 2 ||
 		mesh.nodes[string(a.JoinID[:])] != keyring.NodeID(a.NodeKey.Public().(ed25519.PublicKey)) {
-		t.Errorf("nodes %v", mesh.nodes)
+		t.Errorf("admitted nodes = %v, want two, including node a under its join ID", mesh.nodes)
 	}
 }
 
@@ -220,7 +222,7 @@ func TestSignaturesAreDomainSeparated(t *testing.T) {
 		bad := proto.CloneOf(good)
 		bad.NodeSignature = signature
 		if err := conn.join(t, bad); !fault.Is(err, fault.Unauthenticated) {
-			t.Errorf("%s as a node's signature of a join: %v", name, err)
+			t.Errorf("join with %s as the node signature: got error %v, want Unauthenticated", name, err)
 		}
 	}
 
@@ -230,12 +232,12 @@ func TestSignaturesAreDomainSeparated(t *testing.T) {
 	for _, node := range []string{"", "n-1", "/join/v1/session",
 		strings.TrimPrefix("iapmesh/join/v1/session"+string(digest[:]), "iapmesh/announce/v1")} {
 		if ed25519.Verify(pub, keyring.AnnouncementMessage(node), good.SessionSignature) {
-			t.Errorf("a join's signature announces a session key of node %q", node)
+			t.Errorf("the join signature also verifies as a session key announcement for node %q, want it invalid", node)
 		}
 	}
 
 	if err := conn.join(t, good); err != nil {
-		t.Errorf("the very join: %v", err)
+		t.Errorf("the correctly signed join was refused: %v", err)
 	}
 }
 
@@ -301,21 +303,20 @@ func TestTenThousandHalfOpenJoins(t *testing.T) {
 	for i := range 10 {
 		began := time.Now()
 		if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
-			t.Errorf("join %d, with %d strangers in the door: %v", i, opened.Load(), err)
+			t.Errorf("join %d failed with %d half-open connections: %v", i, opened.Load(), err)
 		}
-		t.Logf("join %d, with %d strangers in the door: %v", i, opened.Load(),
-			time.Since(began).Round(time.Millisecond))
+		t.Logf("join %d with %d half-open connections took %v", i, opened.Load(), time.Since(began).Round(time.Millisecond))
 		for opened.Load()+failed.Load() < int64(i+1)*strangers/10 && flood.Err() == nil {
 			select {
 			case <-time.After(5 * time.Millisecond):
 			case <-t.Context().Done():
-				t.Fatal("the flood does not come")
+				t.Fatal("the test ended before the attackers had opened their connections")
 			}
 		}
 	}
 
 	if opened.Load() < strangers*9/10 {
-		t.Errorf("%d of %d connections were opened: no flood", opened.Load(), strangers)
+		t.Errorf("opened %d of %d connections, want at least 90%% for a meaningful flood", opened.Load(), strangers)
 	}
 	stop()
 	membership.Wait()
@@ -376,7 +377,7 @@ func FuzzFrames(f *testing.F) {
 		_, _ = conn.Write(frames)
 		if n++; n <= 8 || n%256 == 0 { // after every seed, and then only occasionally, because a join costs more than the frames
 			if err := mesh.joinsStill(ctx, t, addr); err != nil {
-				t.Fatalf("after %d bytes of frames: %v", len(frames), err)
+				t.Fatalf("join failed after %d bytes of fuzzed frames: %v", len(frames), err)
 			}
 		}
 	})

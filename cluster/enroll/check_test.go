@@ -75,11 +75,12 @@ func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
 		checked, err := holder.Check(soon(t), body("", address), patience)
 		must.Do(t, err)
 		if got := network.take(); !slices.Equal(got, want.dials) || len(checked.Ports) != 3 {
-			t.Errorf("%s: it connects to %q, want %q; the answer: %v", address, got, want.dials, checked.Ports)
+			t.Errorf("address %s: dialed %q, want %q; port results = %v, want 3", address, got, want.dials, checked.Ports)
 		}
 		for _, p := range checked.Ports {
 			if p.Result != want.result || strings.Contains(p.Cause, "secret") || strings.Contains(p.Cause, "192.0.2.1") {
-				t.Errorf("%s: %v, want %v, and nothing about the control node's network", address, p, want.result)
+				t.Errorf("address %s: port result = %v, want %v and no details of the control node's network",
+					address, p, want.result)
 			}
 		}
 	}
@@ -89,13 +90,14 @@ func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
 	stranger.Secret, err = keyring.GenerateKey(mesh.secret.Pin(), nil)
 	must.Do(t, err)
 	if _, err := stranger.Check(soon(t), body("", "127.0.0.1:7"), patience); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("an unknown key: %v", err)
+		t.Errorf("Check with an unknown key: got error %v, want Unauthenticated", err)
 	}
 	if _, err := holder.Check(soon(t), body("refused", "127.0.0.1:7"), patience); !fault.Is(err, fault.Denied) {
-		t.Errorf("a key that admits nobody: %v", err)
+		t.Errorf("Check for a join that would be refused: got error %v, want Denied", err)
 	}
 	if got := network.take(); got != nil || mesh.attempts.Load() != 0 {
-		t.Errorf("it connects to %q for those who cannot join, and the leader got %d joins", got, mesh.attempts.Load())
+		t.Errorf("refused checks caused the dials %q and %d joins at the leader, want none of either",
+			got, mesh.attempts.Load())
 	}
 }
 
@@ -124,11 +126,12 @@ func TestPortCheckPassesOnlyIfCallerResponds(t *testing.T) {
 		checked, err := r.Check(soon(t), &iapmeshv1.CheckJoinBody{GossipAddress: address, Nonce: []byte(sent)}, patience)
 		must.Do(t, err)
 		if len(checked.Ports) != 2 || checked.SourceAddress != "127.0.0.1" || checked.Local.String() != "127.0.0.1" {
-			t.Fatalf("%v from %v", checked.CheckJoinResponse, checked.Local)
+			t.Fatalf("Check = %v from local address %v, want 2 port results and 127.0.0.1 as both source and local address",
+				checked.CheckJoinResponse, checked.Local)
 		}
 		for _, p := range checked.Ports {
 			if ok := p.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK; ok != want {
-				t.Errorf("with its own nonce: %t: %v", want, p)
+				t.Errorf("want port OK = %t (true only with the caller's own nonce), got %v", want, p)
 			}
 		}
 	}
@@ -140,6 +143,7 @@ func TestAnOlderControlNodeHasNoDryRun(t *testing.T) {
 	r := mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))
 	if _, err := r.Check(soon(t), &iapmeshv1.CheckJoinBody{}, 0); err == nil ||
 		!strings.Contains(err.Error(), "upgrade it") || mesh.attempts.Load() != 0 {
-		t.Errorf("%v, and %d joins", err, mesh.attempts.Load())
+		t.Errorf("Check: got error %v and %d join attempts, want advice to upgrade and no attempts",
+			err, mesh.attempts.Load())
 	}
 }

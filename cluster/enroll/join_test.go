@@ -37,10 +37,11 @@ func TestJoin(t *testing.T) {
 	if e.NodeID != keyring.NodeID(r.NodeKey.Public().(ed25519.PublicKey)) || e.MeshID != "m-1" ||
 		e.Revision.Index != 7 || len(e.Bundle) != 1 ||
 		len(e.Certificate.Certificate) != 2 || e.Certificate.Leaf == nil {
-		t.Errorf("enrollment: %+v", e)
+		t.Errorf("enrollment = %+v, want the node's ID, mesh m-1, revision index 7, one root and a parsed chain of two certificates",
+			e)
 	}
 	if mesh.last.SourceAddress != "127.0.0.1" || len(mesh.last.ExportedKeyingMaterial) != 32 {
-		t.Errorf("relayed: %+v", mesh.last)
+		t.Errorf("relayed request = %+v, want source 127.0.0.1 and 32 bytes of keying material", mesh.last)
 	}
 }
 
@@ -70,12 +71,12 @@ func TestJoinerTrustsOnlyPinnedControlNodes(t *testing.T) {
 			}
 
 			addr := mesh.serve(cert, func(context.Context, *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
-				t.Error("it was asked")
+				t.Error("an untrusted server received the join request, want none sent")
 				return nil, errors.New("no")
 			})
 			if _, err := enroll.Join(soon(t), mesh.request(addr)); !fault.Is(err, fault.Unauthenticated) ||
 				!strings.Contains(err.Error(), tc.wantText) {
-				t.Errorf("%v, want unauthenticated, with %q", err, tc.wantText)
+				t.Errorf("Join: got error %v, want Unauthenticated with %q", err, tc.wantText)
 			}
 		})
 	}
@@ -87,14 +88,14 @@ func TestNonControlNodeOnlyRedirects(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	asked := func(context.Context, *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
-		t.Error("a plain node got a signature")
+		t.Error("a node that is not a trusted control node received a signed join request, want none sent")
 		return nil, errors.New("no")
 	}
 
 	control := mesh.serve(mesh.certificate(true), mesh.admit)
 	plain := mesh.serve(mesh.certificate(false), asked, &iapmeshv1.ControlNode{Address: control})
 	if _, err := enroll.Join(soon(t), mesh.request(plain)); err != nil {
-		t.Errorf("by way of a plain node: %v", err)
+		t.Errorf("Join redirected by an ordinary node failed: %v", err)
 	}
 
 	// The target of a redirect must authenticate like any other control node.
@@ -102,7 +103,7 @@ func TestNonControlNodeOnlyRedirects(t *testing.T) {
 	liar := mesh.serve(mesh.certificate(false), asked,
 		&iapmeshv1.ControlNode{Address: other.serve(other.certificate(true), asked)})
 	if _, err := enroll.Join(soon(t), mesh.request(liar)); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("by way of a liar: %v", err)
+		t.Errorf("Join redirected to another mesh: got error %v, want Unauthenticated", err)
 	}
 }
 
@@ -120,14 +121,14 @@ func TestSignaturesAreBoundToConnection(t *testing.T) {
 			return nil, fault.New(fault.Denied, "thank you")
 		})
 	if _, err := enroll.Join(soon(t), mesh.request(thief)); !fault.Is(err, fault.Denied) {
-		t.Fatal(err)
+		t.Fatalf("Join at the attacker: got error %v, want its Denied response", err)
 	}
 
 	if err := mesh.call(t, addr, stolen); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("what was signed for another connection: %v", err)
+		t.Errorf("replay of a request signed for another connection: got error %v, want Unauthenticated", err)
 	}
 	if mesh.attempts.Load() != 1 || len(mesh.nodes) != 0 {
-		t.Errorf("%d attempts, nodes %v", mesh.attempts.Load(), mesh.nodes)
+		t.Errorf("attempts at the leader = %d, admitted nodes = %v; want 1 and none", mesh.attempts.Load(), mesh.nodes)
 	}
 }
 
@@ -209,7 +210,7 @@ func TestSignaturesCoverEntireRequest(t *testing.T) {
 		}
 
 		if err := mesh.callOver(t, conn, req); !fault.Is(err, fault.Unauthenticated) {
-			t.Errorf("%s: %v, want unauthenticated", name, err)
+			t.Errorf("%s: got error %v, want Unauthenticated", name, err)
 		}
 		conn.Close()
 	}
@@ -229,7 +230,7 @@ func TestRequestIsRetriedAfterLostResponse(t *testing.T) {
 	e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
 	must.Do(t, err)
 	if len(mesh.nodes) != 1 || e.NodeID == "" || mesh.attempts.Load() != 3 {
-		t.Errorf("nodes %v after %d attempts", mesh.nodes, mesh.attempts.Load())
+		t.Errorf("admitted nodes = %v after %d attempts, want one node after 3", mesh.nodes, mesh.attempts.Load())
 	}
 }
 
@@ -246,7 +247,8 @@ func TestARefusalIsFinal(t *testing.T) {
 
 		if _, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); !fault.Is(err, kind) ||
 			mesh.attempts.Load() != 1 {
-			t.Errorf("%v: %v after %d attempts", kind, err, mesh.attempts.Load())
+			t.Errorf("refusal of kind %v: got error %v after %d attempts, want the same kind after 1",
+				kind, err, mesh.attempts.Load())
 		}
 	}
 }
@@ -267,7 +269,8 @@ func TestCrossCertificatesAreNotRoots(t *testing.T) {
 	must.Do(t, err)
 	if len(e.Bundle) != 2 || !e.Bundle[0].Equal(mesh.authority.Certificate) ||
 		!e.Bundle[1].Equal(next.authority.Certificate) || len(e.Certificate.Certificate) != 4 {
-		t.Errorf("%d roots, a chain of %d", len(e.Bundle), len(e.Certificate.Certificate))
+		t.Errorf("got %d roots and a chain of %d certificates, want the 2 real roots and a chain of 4",
+			len(e.Bundle), len(e.Certificate.Certificate))
 	}
 }
 
@@ -308,7 +311,7 @@ func TestInvalidResponseIsRejected(t *testing.T) {
 		}
 
 		if e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); err == nil {
-			t.Errorf("%s: %+v", name, e)
+			t.Errorf("%s: Join accepted the response as %+v, want an error", name, e)
 		}
 	}
 }
@@ -320,11 +323,12 @@ func TestJoinStopsWhenContextIsDone(t *testing.T) {
 	defer cancel()
 	if _, err := enroll.Join(ctx, mesh.request("127.0.0.1:1")); !fault.Is(err, fault.Unavailable) ||
 		!errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("%v", err)
+		t.Errorf("Join that runs past its context's deadline: got error %v, want Unavailable wrapping DeadlineExceeded",
+			err)
 	}
 
 	if _, err := enroll.Join(t.Context(), mesh.request()); !fault.Is(err, fault.Invalid) {
-		t.Errorf("no address: %v", err)
+		t.Errorf("Join without an address: got error %v, want Invalid", err)
 	}
 }
 
@@ -348,7 +352,7 @@ func TestOlderTLSAndOtherProtocolsAreRefused(t *testing.T) {
 			conn.Close()
 		}
 		if err == nil || errors.Is(err, io.EOF) && name == "TLS 1.2" {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want the server to refuse the connection", name, err)
 		}
 	}
 }
@@ -360,12 +364,12 @@ func TestOversizedRequestIsRejectedUnread(t *testing.T) {
 	for size, kind := range map[int]fault.Kind{0: fault.Unauthenticated,
 		keyring.MaxJoinBody + 1: fault.Unauthenticated, 1 << 20: fault.Exhausted} {
 		if err := mesh.call(t, addr, &iapmeshv1.JoinRequest{Body: make([]byte, size)}); !fault.Is(err, kind) {
-			t.Errorf("%d bytes: %v, want %v", size, err, kind)
+			t.Errorf("body of %d bytes: got error %v, want %v", size, err, kind)
 		}
 	}
 
 	if mesh.attempts.Load() != 0 {
-		t.Errorf("the leader was asked %d times", mesh.attempts.Load())
+		t.Errorf("invalid requests reached the leader %d times, want 0", mesh.attempts.Load())
 	}
 }
 
@@ -393,7 +397,7 @@ func TestStalledJoinersDoNotBlockOthers(t *testing.T) {
 	stalled.Wait()
 
 	if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
-		t.Errorf("a real one: %v", err)
+		t.Errorf("legitimate join during the stalled connections failed: %v", err)
 	}
 }
 
@@ -411,11 +415,11 @@ func TestFloodIsRateLimited(t *testing.T) {
 		refused = fault.Is(err, fault.Unavailable) && strings.Contains(err.Error(), "too many attempts")
 	}
 	if !refused {
-		t.Errorf("%d attempts without a pause are none too many", mesh.attempts.Load())
+		t.Errorf("%d attempts without a pause were not rate limited, want \"too many attempts\"", mesh.attempts.Load())
 	}
 
 	if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
-		t.Errorf("who waits: %v", err)
+		t.Errorf("Join that waits for the rate limit failed: %v", err)
 	}
 }
 
@@ -429,12 +433,12 @@ func TestFloodWithKeyIDDoesNotLockOutKeyHolder(t *testing.T) {
 		body, err := proto.Marshal(&iapmeshv1.JoinBody{Version: 1, KeyId: id})
 		must.Do(t, err)
 		if !mesh.flood(t, addr, body) {
-			t.Errorf("a flood that names key %q meets no limit", id)
+			t.Errorf("a flood of joins for key %q was not rate limited, want \"too many attempts\"", id)
 		}
 	}
 
 	if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
-		t.Errorf("join with the key: %v", err)
+		t.Errorf("Join by the key's holder after the flood failed: %v", err)
 	}
 }
 
@@ -487,7 +491,7 @@ func FuzzJoin(f *testing.F) {
 		resp, err := server.Join(ctx, &iapmeshv1.JoinRequest{Body: body, ProvisioningSignature: signature,
 			NodeSignature: signature, SessionSignature: signature})
 		if err == nil {
-			t.Fatalf("admitted: %v", resp)
+			t.Fatalf("a fuzzed request was admitted with %v, want an error", resp)
 		}
 		if kind := fault.KindOf(err); kind != fault.Unauthenticated && kind != fault.Invalid {
 			t.Fatal(fmt.Errorf("%v: %w", kind, err))

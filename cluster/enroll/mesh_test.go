@@ -193,7 +193,7 @@ func (mesh *testMesh) run(f func(context.Context) error) {
 	mesh.t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
-			mesh.t.Errorf("run: %v", err)
+			mesh.t.Errorf("Run returned an unexpected error: %v", err)
 		}
 	})
 }

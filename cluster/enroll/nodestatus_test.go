@@ -82,7 +82,7 @@ func TestMembershipStatusRequiresNodeKey(t *testing.T) {
 	s := newMemberships(t, true)
 	resp, err := s.ask(t, s.id, s.key)
 	if err != nil || resp.State != iapmeshv1.NodeState_NODE_STATE_REVOKED || resp.Reason != "stolen" {
-		t.Errorf("%v, %v", resp, err)
+		t.Errorf("MembershipStatus = %v, %v; want state REVOKED with the reason \"stolen\"", resp, err)
 	}
 
 	for name, tc := range map[string]struct {
@@ -93,13 +93,13 @@ func TestMembershipStatusRequiresNodeKey(t *testing.T) {
 		"of nobody": {"", s.key},
 	} {
 		if _, err := s.ask(t, tc.node, tc.key); !fault.Is(err, fault.Unauthenticated) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("MembershipStatus %s: got error %v, want Unauthenticated", name, err)
 		}
 	}
 
 	plain := newMemberships(t, false)
 	if _, err := plain.ask(t, plain.id, plain.key); !fault.Is(err, fault.Denied) {
-		t.Errorf("by a node that is no control node: %v", err)
+		t.Errorf("MembershipStatus at a node that is not a control node: got error %v, want Denied", err)
 	}
 }
 
@@ -117,7 +117,7 @@ func TestMembershipStatusIsServedUnderOldName(t *testing.T) {
 
 	resp := &iapmeshv1.MembershipStatusResponse{}
 	if err := client.Invoke(soon(t), "/iapmesh.v1.EnrollService/Standing", req, resp); resp.Reason != "stolen" {
-		t.Errorf("%v, %v", resp, err)
+		t.Errorf("call under the old name Standing = %v, %v; want the reason \"stolen\"", resp, err)
 	}
 }
 
@@ -143,7 +143,7 @@ func TestMembershipSignatureIsBoundToConnection(t *testing.T) {
 	req := &iapmeshv1.MembershipStatusRequest{NodeId: s.id,
 		Signature: ed25519.Sign(s.key, keyring.MembershipMessage([32]byte(ekm), s.id))}
 	if _, err := server.MembershipStatus(ctx, req); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("replayed on another connection: %v", err)
+		t.Errorf("signature made for another connection: got error %v, want Unauthenticated", err)
 	}
 
 	state = conn.ConnectionState()
@@ -151,7 +151,7 @@ func TestMembershipSignatureIsBoundToConnection(t *testing.T) {
 	must.Do(t, err)
 	req.Signature = ed25519.Sign(s.key, keyring.MembershipMessage([32]byte(ekm), s.id))
 	if _, err := server.MembershipStatus(ctx, req); err != nil {
-		t.Errorf("on its own connection: %v", err)
+		t.Errorf("signature made for this connection was rejected: %v", err)
 	}
 }
 
@@ -171,7 +171,7 @@ func FuzzMembershipStatus(f *testing.F) {
 		server.AnswerMembership(s.find)
 		if resp, err := server.MembershipStatus(ctx, &iapmeshv1.MembershipStatusRequest{NodeId: node,
 			Signature: signature}); !fault.Is(err, fault.Unauthenticated) {
-			t.Fatalf("answered: %v, %v", resp, err)
+			t.Fatalf("MembershipStatus with a fuzzed signature = %v, %v; want Unauthenticated", resp, err)
 		}
 	})
 }

@@ -42,11 +42,11 @@ func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 			if err := tell(ctx, r, body, false); fault.Is(err, fault.Unavailable) {
 				refused++
 			} else if !fault.Is(err, fault.Denied) {
-				t.Errorf("without a signature: %v", err)
+				t.Errorf("unsigned report: got error %v, want Denied or Unavailable", err)
 			}
 		}
 		if refused == 0 {
-			t.Error("a stranger may ask as often as it likes")
+			t.Error("unsigned reports were never rate limited, want at least one Unavailable")
 		}
 
 		for range calls {
@@ -56,7 +56,7 @@ func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 	}))
 
 	if got := s.told.Load(); got != calls {
-		t.Errorf("%d calls arrived, want %d", got, calls)
+		t.Errorf("accepted reports = %d, want %d", got, calls)
 	}
 }
 

@@ -16,6 +16,6 @@ func TestACommitToAFullEtcdIsInDoubt(t *testing.T) {
 	t.Parallel()
 	err := etcdstore.Failure(rpctypes.ErrNoSpace)
 	if !errors.Is(err, store.ErrInDoubt) || !fault.Is(err, fault.Unavailable) {
-		t.Errorf("%v, of kind %v", err, fault.KindOf(err))
+		t.Errorf("error for ErrNoSpace = %v, of kind %v; want ErrInDoubt, of kind Unavailable", err, fault.KindOf(err))
 	}
 }

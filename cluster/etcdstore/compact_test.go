@@ -68,9 +68,9 @@ func TestLeaderCompactsDedicatedEtcd(t *testing.T) {
 	etcd := raw(t, addr)
 
 	m, _, last := writesMuch(t, config(addr, "/m/", "control-1"))
-	waittest.Eventually(t, "old values are deleted", func() bool { return isCompacted(t, etcd, last-4) })
+	waittest.Eventually(t, "old revisions are compacted", func() bool { return isCompacted(t, etcd, last-4) })
 	if isCompacted(t, etcd, last-1) || m.Uncompacted() != nil {
-		t.Errorf("want the last revisions, and no warning: %v", m.Uncompacted())
+		t.Errorf("want the latest revisions kept and no warning; Uncompacted() = %v", m.Uncompacted())
 	}
 	txntest.Wait(t, m, txntest.Commit(t, m, txntest.Put("k", "after")))
 }
@@ -87,15 +87,15 @@ func TestSharedEtcdIsReportedButNotCompacted(t *testing.T) {
 			}
 
 			m, first, last := writesMuch(t, config(addr, "/m/", "control-1"))
-			waittest.Eventually(t, "a warning", func() bool { return m.Uncompacted() != nil })
+			waittest.Eventually(t, "Uncompacted reports a warning", func() bool { return m.Uncompacted() != nil })
 			if isCompacted(t, etcd, first) {
-				t.Error("the history of another client was deleted")
+				t.Error("the leader compacted an etcd that another client uses, want the history kept")
 			}
 
 			if _, err := etcd.Compact(t.Context(), last); err != nil {
 				t.Fatal(err)
 			}
-			waittest.Eventually(t, "the warning ends", func() bool { return m.Uncompacted() == nil })
+			waittest.Eventually(t, "the warning is cleared", func() bool { return m.Uncompacted() == nil })
 		})
 	}
 }
@@ -104,7 +104,7 @@ func TestAUserWhoCannotCompactReportsALongHistory(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
 	m, _, _ := writesMuch(t, withUser(t, addr, config(addr, "/m/", "control-1")))
-	waittest.Eventually(t, "a warning", func() bool { return m.Uncompacted() != nil })
+	waittest.Eventually(t, "Uncompacted reports a warning", func() bool { return m.Uncompacted() != nil })
 }
 
 // The interceptor answers as etcd 3.5.28 and 3.6.0 do: https://github.com/etcd-io/etcd/issues/21663.

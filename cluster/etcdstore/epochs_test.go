@@ -12,18 +12,18 @@ func TestEpochOfAnIndex(t *testing.T) {
 	for index, want := range map[int64]uint64{1: 1, 7: 1, 4710: 1, 4711: 2, 4999: 2, 5000: 9, 1 << 50: 9} {
 		r, _, err := etcdstore.EpochOf([]byte("1@7 2@4711 9"), 5000, index)
 		if err != nil || r != (store.Revision{Epoch: want, Index: uint64(index)}) {
-			t.Errorf("index %d: %v, %v, want epoch %d", index, r, err, want)
+			t.Errorf("EpochOf for index %d = %v, %v; want epoch %d", index, r, err, want)
 		}
 	}
 
 	if _, next, err := etcdstore.EpochOf([]byte("1@7-50 2"), 60, 60); err != nil || next != "1@7-50 2@60 3" {
-		t.Errorf("after an epoch that was cut short: %q, %v", next, err)
+		t.Errorf("next value after a truncated epoch = %q, error %v; want \"1@7-50 2@60 3\"", next, err)
 	}
 
 	for _, bad := range []string{"", "0", "x", "1@7", "2 1", "1@7 1", "2@7 1", "1 2", "1@x 2", "1@7  2",
 		"-1", "18446744073709551616"} {
 		if r, _, err := etcdstore.EpochOf([]byte(bad), 10, 5); err == nil {
-			t.Errorf("%q was taken for %v", bad, r)
+			t.Errorf("the invalid value %q was parsed as %v, want an error", bad, r)
 		}
 	}
 }
@@ -38,7 +38,7 @@ func TestCommitsLostAtEpochChange(t *testing.T) {
 		{Epoch: 8, Index: 1}: true, {Epoch: 9, Index: 1}: false,
 	} {
 		if got := etcdstore.Lacks(value, at); got != want {
-			t.Errorf("%v is lacking: %v, want %v", at, got, want)
+			t.Errorf("Lacks(%v) = %v, want %v", at, got, want)
 		}
 	}
 }
@@ -58,7 +58,8 @@ func FuzzEpochs(f *testing.F) {
 		}
 		after, _, err := etcdstore.EpochOf([]byte(next), mod+1, index)
 		if err != nil || after != r {
-			t.Errorf("%q at %d: index %d was of %v, then of %v (%v)", value, mod, index, r, after, err)
+			t.Errorf("value %q at revision %d: index %d mapped to %v, but to %v in the next epoch (error %v); want no change",
+				value, mod, index, r, after, err)
 		}
 	})
 }

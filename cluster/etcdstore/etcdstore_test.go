@@ -70,7 +70,7 @@ func TestStateIsReloadedAfterCompaction(t *testing.T) {
 
 	w.Cut()
 	if got := value(t, far, "k"); got != "before" {
-		t.Errorf("cut off, k = %q", got)
+		t.Errorf("while cut off: k = %q, want \"before\"", got)
 	}
 
 	txntest.Commit(t, near, store.Txn{Deletes: []string{"gone"}})
@@ -83,7 +83,7 @@ func TestStateIsReloadedAfterCompaction(t *testing.T) {
 	txntest.Wait(t, far, rev2)
 	for c, err := range far.Watch(t.Context(), rev) {
 		if err != nil || !c.Reset || len(c.Entries) != 1 || string(c.Entries[0].Value) != "after" {
-			t.Errorf("the first change: %+v, %v; want a reset that holds k alone", c, err)
+			t.Errorf("first change = %+v, %v; want a reset that contains only k", c, err)
 		}
 		break
 	}
@@ -126,7 +126,7 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 	txn := txntest.Put("k", "old")
 	txn.Term = term
 	txntest.Wait(t, next, txntest.Commit(t, old, txn))
-	waittest.Eventually(t, "both know the leader", func() bool {
+	waittest.Eventually(t, "both nodes know the leader", func() bool {
 		a, _ := old.Leader()
 		b, addr := next.Leader()
 		return a == "control-1" && b == "control-1" && addr == "control-1.example:7443"
@@ -136,10 +136,10 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 	newTerm := <-nextTerms
 	<-lost
 	if newTerm <= term {
-		t.Errorf("term %d after %d", newTerm, term)
+		t.Errorf("new term = %d, want it greater than the old term %d", newTerm, term)
 	}
 	if got := value(t, next, "k"); got != "old" {
-		t.Errorf("the new leader began without the old one's last commit: k = %q", got)
+		t.Errorf("k at the new leader = %q, want the old leader's last commit \"old\"", got)
 	}
 
 	w.Heal(etcd)
@@ -154,7 +154,7 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 	txn.Term = newTerm
 	txntest.Wait(t, old, txntest.Commit(t, next, txn))
 	if got := value(t, old, "k"); got != "new" {
-		t.Errorf("k = %q", got)
+		t.Errorf("k at the old leader = %q, want \"new\"", got)
 	}
 }
 
@@ -166,44 +166,44 @@ func TestAdvanceEpoch(t *testing.T) {
 	txntest.Wait(t, m, written)
 
 	if _, err := m.AdvanceEpoch(t.Context(), 1); !fault.Is(err, fault.Conflict) {
-		t.Errorf("the present epoch again: %v", err)
+		t.Errorf("AdvanceEpoch to the current epoch: got error %v, want Conflict", err)
 	}
 
 	began, err := m.AdvanceEpoch(t.Context(), 3)
 	if err != nil || began.Epoch != 3 {
-		t.Fatalf("advance: %v, %v", began, err)
+		t.Fatalf("AdvanceEpoch(3) = %v, %v; want a revision in epoch 3", began, err)
 	}
 
 	for _, s := range []member{m, other} {
 		txntest.Wait(t, s, began)
 		for c, err := range s.Watch(t.Context(), written) {
 			if err != nil || !c.Reset || c.Revision != began {
-				t.Errorf("the first change of the epoch: %+v, %v", c, err)
+				t.Errorf("first change of the new epoch = %+v, %v; want a reset at the epoch's first revision", c, err)
 			}
 			break
 		}
 		if e, err := s.Get(t.Context(), "k"); err != nil || e.Revision != written {
-			t.Errorf("k was written at %v, it says %v (%v)", written, e.Revision, err)
+			t.Errorf("want k at revision %v, got %v (error %v)", written, e.Revision, err)
 		}
 	}
 
 	txn := txntest.Put("k", "2")
 	txn.Guards = []store.Guard{{Key: "k", Revision: store.Revision{Epoch: 3, Index: written.Index}}}
 	if _, err := other.Commit(t.Context(), txn); !fault.Is(err, fault.Conflict) {
-		t.Errorf("a guard on an old index in the new epoch: %v", err)
+		t.Errorf("commit guarded by an old index in the new epoch: got error %v, want Conflict", err)
 	}
 
 	txn.Guards[0].Revision = written
 	rev := txntest.Commit(t, other, txn)
 	if rev.Epoch != 3 || !began.Before(rev) {
-		t.Errorf("revision %v after %v", rev, began)
+		t.Errorf("commit revision = %v, want one in epoch 3 after %v", rev, began)
 	}
 
 	// A store that starts later must also assign revisions to the right epochs.
 	third := open(t, config(etcd, "/m/", "control-3"))
 	txntest.Wait(t, third, txntest.Commit(t, m, txntest.Put("j", "1")))
 	if e, err := third.Get(t.Context(), "k"); err != nil || e.Revision != rev {
-		t.Errorf("k was written at %v, it says %v (%v)", rev, e.Revision, err)
+		t.Errorf("want k at revision %v in the new store, got %v (error %v)", rev, e.Revision, err)
 	}
 }
 
@@ -225,7 +225,7 @@ func TestDifferentClusterTriggersFullReload(t *testing.T) {
 
 	// m begins a new epoch in the second cluster, and a commit that races with that is refused.
 	w.Heal(second)
-	waittest.Eventually(t, "the second cluster's state", func() bool {
+	waittest.Eventually(t, "the store has loaded the second cluster's state", func() bool {
 		_, err := m.Sync(t.Context())
 		return err == nil && !m.Revision().Before(rev)
 	})
@@ -234,7 +234,8 @@ func TestDifferentClusterTriggersFullReload(t *testing.T) {
 	txntest.Wait(t, m, txntest.Commit(t, there, txntest.Put("fourth", "")))
 	_, err := m.Get(t.Context(), "first")
 	if !fault.Is(err, fault.NotFound) || value(t, m, "k") != "second" {
-		t.Errorf("first: %v, k = %q: a mixture of two clusters", err, value(t, m, "k"))
+		t.Errorf("Get(first) returned error %v and k = %q, want NotFound and \"second\": the clusters' states must not mix",
+			err, value(t, m, "k"))
 	}
 }
 
@@ -254,15 +255,15 @@ func TestWithoutEtcd(t *testing.T) {
 	go func() { done <- s.Run(ctx) }()
 
 	if _, err := s.Get(t.Context(), "k"); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("get before anything was read: %v", err)
+		t.Errorf("Get before the state is loaded: got error %v, want Unavailable", err)
 	}
 	if _, err := s.Commit(t.Context(), txntest.Put("k", "v")); !fault.Is(err, fault.Unavailable) ||
 		errors.Is(err, store.ErrInDoubt) {
-		t.Errorf("commit before anything was read: %v", err)
+		t.Errorf("Commit before the state is loaded: got error %v, want Unavailable and not in doubt", err)
 	}
 
 	w.Heal(etcd)
-	waittest.Eventually(t, "it finds no mesh, and begins none", func() bool {
+	waittest.Eventually(t, "the store reports that etcd has no mesh", func() bool {
 		err := s.Healthy()
 		return err != nil && strings.Contains(err.Error(), "has no mesh")
 	})
@@ -272,14 +273,14 @@ func TestWithoutEtcd(t *testing.T) {
 
 	w.Cut()
 	if got := value(t, s, "k"); got != "v" {
-		t.Errorf("reads without etcd: %q", got)
+		t.Errorf("k while etcd is unreachable = %q, want the cached value \"v\"", got)
 	}
 
 	cancel()
 	if err := <-done; err != nil {
-		t.Errorf("run: %v", err)
+		t.Errorf("Run returned an unexpected error: %v", err)
 	}
 	if err := s.Wait(t.Context(), store.Revision{Epoch: 9}); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("wait after the end: %v", err)
+		t.Errorf("Wait after Run has returned: got error %v, want Unavailable", err)
 	}
 }

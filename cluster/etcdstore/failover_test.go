@@ -95,7 +95,8 @@ func TestCommitFailsOverAndIsAppliedOnce(t *testing.T) {
 
 			stored := must.Get(raw(t, etcd).Get(t.Context(), "/m/data/k")).Kvs[0]
 			if stored.Version != 1 || uint64(stored.ModRevision) != at.Index {
-				t.Errorf("written %d times, last at %d; want once, at %v", stored.Version, stored.ModRevision, at)
+				t.Errorf("the key was written %d times, last at revision %d; want once, at %v",
+					stored.Version, stored.ModRevision, at)
 			}
 		})
 	}
@@ -118,7 +119,8 @@ func TestResentCommitKeepsLaterWriteAndReportsItsOwnRevision(t *testing.T) {
 
 	stored := must.Get(client.Get(t.Context(), "/m/data/k")).Kvs[0]
 	if string(stored.Value) != "later" || uint64(stored.CreateRevision) != at.Index {
-		t.Errorf("k = %q, created at %d; the commit reports %v", stored.Value, stored.CreateRevision, at)
+		t.Errorf("k = %q, created at revision %d; want \"later\", created at the revision that Commit reported (%v)",
+			stored.Value, stored.CreateRevision, at)
 	}
 }
 
@@ -136,10 +138,10 @@ func TestCommitWhoseIDWasOverwrittenIsInDoubt(t *testing.T) {
 	}
 
 	if _, err := node.Commit(t.Context(), txntest.Put("k", "v")); !errors.Is(err, store.ErrInDoubt) {
-		t.Errorf("got %v, want a commit in doubt", err)
+		t.Errorf("Commit: got error %v, want ErrInDoubt", err)
 	}
 	if stored := must.Get(client.Get(t.Context(), "/m/data/k")).Kvs[0]; stored.Version != 1 {
-		t.Errorf("written %d times", stored.Version)
+		t.Errorf("the key was written %d times, want once", stored.Version)
 	}
 }
 
@@ -155,7 +157,7 @@ func TestRecordsAreNotResentAfterALostResponse(t *testing.T) {
 	txn.Term = 1
 	err := node.WriteRecords(t.Context(), txn)
 	if !errors.Is(err, store.ErrInDoubt) || !strings.Contains(err.Error(), "request timed out") {
-		t.Errorf("got %v, want a write in doubt, with etcd's error", err)
+		t.Errorf("WriteRecords: got error %v, want ErrInDoubt with etcd's timeout error", err)
 	}
 }
 
@@ -172,7 +174,7 @@ func TestCommitThatNoMemberAcceptsNamesTheCauseAndIsNotInDoubt(t *testing.T) {
 	_, err := node.Commit(ctx, txntest.Put("k", "v"))
 	if !fault.Is(err, fault.Unavailable) || errors.Is(err, store.ErrInDoubt) ||
 		!strings.Contains(err.Error(), "etcdserver: no leader") {
-		t.Errorf("got %v", err)
+		t.Errorf("Commit: got error %v, want Unavailable with \"etcdserver: no leader\", and not in doubt", err)
 	}
 }
 
@@ -188,7 +190,7 @@ func TestHealthNamesACertificateError(t *testing.T) {
 	cfg.Client.TLS = &tls.Config{MinVersion: tls.VersionTLS12}
 	s := run(t, cfg)
 
-	waittest.Eventually(t, "the error of TLS", func() bool {
+	waittest.Eventually(t, "Healthy reports the certificate error", func() bool {
 		err := s.Healthy()
 		return err != nil && strings.Contains(err.Error(), "x509: certificate")
 	})
@@ -203,7 +205,7 @@ func TestHealthNamesAFullEtcdThatPreventsAnElection(t *testing.T) {
 	must.Get(alarms.Alarm(t.Context(), alarm))
 
 	terms := lead(t, node)
-	waittest.Eventually(t, "the alarm", func() bool {
+	waittest.Eventually(t, "Healthy reports the NOSPACE alarm", func() bool {
 		err := node.Healthy()
 		return err != nil && strings.Contains(err.Error(), "etcd is full (NOSPACE)")
 	})
@@ -257,8 +259,8 @@ func TestLeaseIsRenewedPastAFrozenMember(t *testing.T) {
 
 	term := <-lead(t, open(t, cfg))
 
-	waittest.Eventually(t, "a second renewal", func() bool { return renewals.Load() > 1 })
+	waittest.Eventually(t, "a second lease renewal stream is open", func() bool { return renewals.Load() > 1 })
 	if term.ctx.Err() != nil {
-		t.Errorf("the term has ended: %v", context.Cause(term.ctx))
+		t.Errorf("the leader's term ended with %v, want it to continue", context.Cause(term.ctx))
 	}
 }

@@ -67,7 +67,7 @@ func TestRequestsFailWhileEtcdIsUnreachable(t *testing.T) {
 	} {
 		requests.Go(func() {
 			if err := request(); !fault.Is(err, fault.Unavailable) || ctx.Err() != nil {
-				t.Errorf("%s: %v; want Unavailable before the caller's deadline", name, err)
+				t.Errorf("%s: got error %v, want Unavailable before the caller's deadline", name, err)
 			}
 		})
 	}

@@ -57,9 +57,9 @@ func startEtcdIn(t testing.TB, dir string) (addr string, stop func()) {
 	select {
 	case <-server.Server.ReadyNotify():
 	case err := <-server.Err():
-		t.Fatalf("etcd: %v", err)
+		t.Fatalf("etcd failed before it was ready: %v", err)
 	case <-time.After(patience):
-		t.Fatal("etcd is not ready")
+		t.Fatal("timed out waiting until etcd is ready")
 	}
 	return server.Clients[0].Addr().String(), stop
 }
@@ -94,7 +94,7 @@ func run(t testing.TB, cfg etcdstore.Config) member {
 	stop := sync.OnceFunc(func() {
 		cancel()
 		if err := <-done; err != nil {
-			t.Errorf("run: %v", err)
+			t.Errorf("Run returned an unexpected error: %v", err)
 		}
 	})
 	t.Cleanup(stop)

@@ -47,12 +47,12 @@ func TestRestoreEndsTheTermBeforeTheStateIsVisible(t *testing.T) {
 	txntest.Wait(t, r.nodes[0], store.Revision{Epoch: 2})
 
 	if old.ctx.Err() == nil {
-		t.Error("the term continues in the restored history")
+		t.Error("the old term is still active after the restore, want it ended")
 	}
 	txn := txntest.Put("k", "decided on the lost history")
 	txn.Term = old.number
 	if _, err := r.nodes[0].Commit(t.Context(), txn); !fault.Is(err, fault.Conflict) {
-		t.Errorf("a commit in the old term: %v", err)
+		t.Errorf("commit in the old term: got error %v, want Conflict", err)
 	}
 
 	txn.Term = (<-terms).number
@@ -73,7 +73,7 @@ func TestFollowerEndsTheTermOfARestoredHistory(t *testing.T) {
 	txntest.Wait(t, r.nodes[1], store.Revision{Epoch: 2})
 
 	if found := must.Get(raw(t, etcd).Get(t.Context(), "/m/leader")); found.Count != 0 {
-		t.Errorf("the leader is still %s", found.Kvs[0].Value)
+		t.Errorf("the leader key still names %s, want it deleted", found.Kvs[0].Value)
 	}
 }
 
@@ -101,7 +101,7 @@ func TestTermIsNotReusedAfterARestore(t *testing.T) {
 	txntest.Wait(t, r.nodes[0], store.Revision{Epoch: 2})
 
 	if next := leadOnce(); next == old {
-		t.Errorf("term %d has two histories", old)
+		t.Errorf("term %d was used again after the restore, want a different term", old)
 	}
 }
 
@@ -118,16 +118,17 @@ func TestDeletedStateIsKeptUntilEtcdIsRestored(t *testing.T) {
 			old := <-terms
 
 			must.Get(raw(t, r.ways[0].addr).Delete(t.Context(), deleted, clientv3.WithPrefix()))
-			waittest.Eventually(t, "the term ends", func() bool { return old.ctx.Err() != nil })
+			waittest.Eventually(t, "the leader's term has ended", func() bool { return old.ctx.Err() != nil })
 
 			if err := node.Healthy(); !strings.Contains(fmt.Sprint(err), "restore etcd from a backup") {
-				t.Errorf("health: %v", err)
+				t.Errorf("Healthy after the deletion: got error %v, want advice to restore etcd from a backup", err)
 			}
 			if _, err := node.Commit(t.Context(), txntest.Put("k", "v")); !fault.Is(err, fault.Unavailable) {
-				t.Errorf("commit: %v", err)
+				t.Errorf("Commit after the deletion: got error %v, want Unavailable", err)
 			}
 			if value(t, node, "ca") != "kept" || node.Revision() != have {
-				t.Errorf("the node has moved from %v to %v", have, node.Revision())
+				t.Errorf("want the node to keep its state at revision %v, got revision %v or a changed value",
+					have, node.Revision())
 			}
 
 			r.heal(r.putBack(t))
@@ -150,7 +151,7 @@ func TestNodeThatStartedWithoutDataReadsTheRestoredState(t *testing.T) {
 	node := open(t, cfg)
 	r.heal(r.putBack(t))
 
-	waittest.Eventually(t, "the restored state", func() bool {
+	waittest.Eventually(t, "the node has read the restored state", func() bool {
 		_, err := node.Get(t.Context(), "ca")
 		return err == nil
 	})
@@ -166,6 +167,6 @@ func TestOneKeyCanBeDeletedByHand(t *testing.T) {
 	txntest.Wait(t, node, store.Revision{Epoch: 1, Index: uint64(deleted.Header.Revision)})
 
 	if _, err := node.Get(t.Context(), "damaged"); !fault.Is(err, fault.NotFound) {
-		t.Errorf("the deleted key: %v", err)
+		t.Errorf("Get of the deleted key: got error %v, want NotFound", err)
 	}
 }

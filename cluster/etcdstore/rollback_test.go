@@ -101,21 +101,21 @@ func TestEtcdRollbackIsDetected(t *testing.T) {
 			for _, n := range r.nodes {
 				txntest.Wait(t, n, store.Revision{Epoch: 2})
 				if got := value(t, n, "k"); got != "kept" {
-					t.Errorf("k = %q", got)
+					t.Errorf("k after the rollback = %q, want \"kept\"", got)
 				}
 				if _, err := n.Get(t.Context(), "lost"); !fault.Is(err, fault.NotFound) {
-					t.Errorf("a key that etcd does not have: %v", err)
+					t.Errorf("Get of a key that was lost in the rollback: got error %v, want NotFound", err)
 				}
 				for c, err := range n.Watch(t.Context(), lost) {
 					if err != nil || !c.Reset {
-						t.Errorf("a watch from the lost history: %+v, %v; want a reset", c, err)
+						t.Errorf("watch from a lost revision = %+v, %v; want a reset", c, err)
 					}
 					break
 				}
 			}
 
 			if at := commitAll(t, r, txntest.Put("k", "new")); at.Epoch != 2 {
-				t.Errorf("the next commit is %v: want one later epoch, not one from each node", at)
+				t.Errorf("revision of the next commit = %v, want epoch 2: the nodes must not each begin a new epoch", at)
 			}
 		})
 	}
@@ -142,16 +142,16 @@ func TestEtcdRollbackIsDetectedAfterRestart(t *testing.T) {
 	node = open(t, cfg)
 	txntest.Wait(t, node, store.Revision{Epoch: 2})
 	if got := value(t, node, "k"); got != "kept" {
-		t.Errorf("k = %q", got)
+		t.Errorf("k after the rollback = %q, want \"kept\"", got)
 	}
 	if !node.Lacks(lost) || node.Lacks(kept) {
-		t.Errorf("lacks %v: %v, lacks %v: %v", lost, node.Lacks(lost), kept, node.Lacks(kept))
+		t.Errorf("Lacks(%v) = %v, want true; Lacks(%v) = %v, want false", lost, node.Lacks(lost), kept, node.Lacks(kept))
 	}
 
 	node.stop()
 	node = open(t, cfg)
 	if at := node.Revision(); at.Epoch != 2 {
-		t.Errorf("started again, it is at %v: want no other epoch", at)
+		t.Errorf("revision after another restart = %v, want it to stay in epoch 2", at)
 	}
 }
 
@@ -172,10 +172,10 @@ func TestStateLostInRollbackIsReported(t *testing.T) {
 	select {
 	case lost := <-forgotten:
 		if len(lost) != 2 || string(lost[1].Value) != "lost" {
-			t.Errorf("forgotten: %+v", lost)
+			t.Errorf("forgotten entries = %+v, want two, the second with the value \"lost\"", lost)
 		}
 	case <-time.After(patience):
-		t.Fatal("nothing was handed over")
+		t.Fatal("timed out waiting until Forgotten is called")
 	}
 }
 
@@ -189,13 +189,13 @@ func TestCommitsFailAfterEtcdRollback(t *testing.T) {
 
 	r.heal(r.putBack(t))
 	var at store.Revision
-	waittest.Eventually(t, "a commit", func() bool {
+	waittest.Eventually(t, "a commit succeeds", func() bool {
 		var err error
 		at, err = r.nodes[0].Commit(t.Context(), txntest.Put("j", "1"))
 		return err == nil
 	})
 	if at.Epoch != 2 {
-		t.Errorf("committed at %v, before the node had read what etcd has", at)
+		t.Errorf("commit revision = %v, want epoch 2: the node must reload the state before it commits", at)
 	}
 }
 
@@ -214,17 +214,17 @@ func TestWipedEtcdIsNotTrusted(t *testing.T) {
 
 	r.heal(addr)
 	for _, n := range r.nodes {
-		waittest.Eventually(t, "a refusal", func() bool {
+		waittest.Eventually(t, "commits fail with Unavailable", func() bool {
 			_,
 				err := n.Commit(t.Context(), txntest.Put("j", "1"))
 			return fault.Is(err, fault.Unavailable)
 		})
 		if got := value(t, n, "k"); got != "kept" || n.Revision() != have {
-			t.Errorf("k = %q at %v", got, n.Revision())
+			t.Errorf("k = %q at revision %v, want \"kept\" at the revision from before the wipe", got, n.Revision())
 		}
 	}
 
 	if at := firstNode.Revision(); at.Epoch != 1 {
-		t.Errorf("the empty mesh is at %v", at)
+		t.Errorf("revision of the empty mesh = %v, want it to stay in epoch 1", at)
 	}
 }

@@ -23,7 +23,7 @@ func TestStandaloneCommandUsesEtcd(t *testing.T) {
 		if err := etcdstore.RunAlone(t.Context(), c, func(ctx context.Context, s *etcdstore.Store) error {
 			have, _, err := s.List(ctx, "key/")
 			if err != nil || len(have) != want {
-				t.Errorf("%d entries, %v; want %d", len(have), err, want)
+				t.Errorf("List returned %d entries, error %v; want %d", len(have), err, want)
 			}
 			_, err = s.Commit(ctx, store.Txn{Puts: []store.Entry{{Key: "key/a", Value: []byte("1")}}})
 			return err
@@ -41,10 +41,10 @@ func TestStandaloneCommandHonorsContextIfEtcdIsUnresponsive(t *testing.T) {
 		Logger: slog.New(slog.DiscardHandler)}
 
 	err := etcdstore.RunAlone(ctx, c, func(context.Context, *etcdstore.Store) error {
-		t.Error("the command went on without etcd")
+		t.Error("RunAlone called the function although etcd is unreachable, want no call")
 		return nil
 	})
 	if !fault.Is(err, fault.Unavailable) {
-		t.Errorf("error %v, want Unavailable", err)
+		t.Errorf("RunAlone: got error %v, want Unavailable", err)
 	}
 }

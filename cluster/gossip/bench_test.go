@@ -44,7 +44,7 @@ func BenchmarkBroadcastAcrossRegions(b *testing.B) {
 			select {
 			case got = <-arrived:
 			case <-timeout:
-				b.Fatal("it never arrived")
+				b.Fatal("the message did not arrive within 10s")
 			}
 		}
 	}

@@ -29,7 +29,7 @@ func FuzzDecodeMeta(f *testing.F) {
 		again, err := gossip.EncodeMeta(self)
 		if err != nil {
 			if len(b) < 500 { // a longer input may exceed the size limit, because roles can grow by a byte when re-encoded
-				t.Fatalf("what was decoded cannot be encoded: %v", err)
+				t.Fatalf("EncodeMeta failed for metadata that DecodeMeta accepted: %v", err)
 			}
 			return
 		}
@@ -39,7 +39,7 @@ func FuzzDecodeMeta(f *testing.F) {
 			t.Fatal(err)
 		}
 		if diff := cmp.Diff(self, back); diff != "" {
-			t.Fatal(diff)
+			t.Fatalf("metadata changed in a round trip (-before +after):\n%s", diff)
 		}
 	})
 }
@@ -61,7 +61,7 @@ func FuzzDecodeState(f *testing.F) {
 			size += 2 + len(msg)
 		}
 		if size != len(b) {
-			t.Fatalf("%d bytes of messages in %d", size, len(b))
+			t.Fatalf("decoded messages account for %d bytes, want all %d bytes of the input", size, len(b))
 		}
 	})
 }

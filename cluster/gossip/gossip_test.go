@@ -113,7 +113,7 @@ func (cluster *testCluster) start(id, region string, change func(*gossip.Config)
 	n.stop = sync.OnceFunc(func() {
 		cancel()
 		if err := <-done; err != nil {
-			cluster.t.Errorf("run %s: %v", id, err)
+			cluster.t.Errorf("Run of node %s returned an unexpected error: %v", id, err)
 		}
 	})
 	n.kill = func() {
@@ -134,7 +134,7 @@ func (n *node) sees(t testing.TB, want ...string) {
 			t.Logf("members that %s sees (-want +got):\n%s", n.id, diff)
 		}
 	}()
-	waittest.Eventually(t, "the members", func() bool {
+	waittest.Eventually(t, "the node lists the expected members", func() bool {
 		var got []string
 		for _, m := range n.Members() {
 			got = append(got, fmt.Sprintf("%s/%s %s", m.Pool, m.NodeID, m.State()))
@@ -175,7 +175,7 @@ func TestMemberFailsAndRejoinsAtNewAddress(t *testing.T) {
 	want := gossip.Self{NodeID: "b", Region: "r1", Version: "1.0.0", MeshAddr: "127.0.0.1:7443",
 		Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}
 	if diff := cmp.Diff(want, m.Self); diff != "" || m.Addr.String() != b.addr {
-		t.Errorf("member b at %s (-want +got):\n%s", m.Addr, diff)
+		t.Errorf("member b has the address %s, want its listener's; metadata (-want +got):\n%s", m.Addr, diff)
 	}
 
 	before := c.addr
@@ -187,11 +187,11 @@ func TestMemberFailsAndRejoinsAtNewAddress(t *testing.T) {
 	again := cluster.start("c", "r1", nil)
 	a.sees(t, "region/a alive", "region/b alive", "region/c alive")
 	b.sees(t, "region/a alive", "region/b alive", "region/c alive")
-	waittest.Eventually(t, "the new address", func() bool { return a.Members()[2].Addr.String() == again.addr })
+	waittest.Eventually(t, "node a knows the new address of node c", func() bool { return a.Members()[2].Addr.String() == again.addr })
 
 	b.stop()
 	a.sees(t, "region/a alive", "region/b gone", "region/c alive")
-	waittest.Eventually(t, "the gauges", func() bool {
+	waittest.Eventually(t, "the metrics show 2 alive members and 1 gone", func() bool {
 		got := gauges(t, registry, "iapmesh_gossip_members")
 		return got["region/alive"] == 2 && got["region/gone"] == 1
 	})
@@ -223,7 +223,7 @@ func TestUnauthorizedNodesCannotJoin(t *testing.T) {
 			a.sees(t, "region/a alive", "region/b alive")
 			stranger.sees(t, "region/x alive")
 			if got := a.received(); len(got) != 0 {
-				t.Errorf("received from a stranger: %q", got)
+				t.Errorf("messages received from the unauthorized node = %q, want none", got)
 			}
 		})
 	}
@@ -249,7 +249,7 @@ func TestMessagesReachEveryRegion(t *testing.T) {
 
 	for _, msg := range []string{"", big + "x"} {
 		if err := a2.Broadcast([]byte(msg)); !fault.Is(err, fault.Invalid) {
-			t.Errorf("a message of %d bytes: %v", len(msg), err)
+			t.Errorf("Broadcast of %d bytes: got error %v, want Invalid", len(msg), err)
 		}
 	}
 
@@ -257,11 +257,11 @@ func TestMessagesReachEveryRegion(t *testing.T) {
 	b2.tell(t, "deny bob", a2, a1, b1)
 	for _, n := range []*node{a1, b1} {
 		if got := n.received(); len(got) != 3 {
-			t.Errorf("%s received %d messages of three", n.id, len(got))
+			t.Errorf("node %s received %d messages, want 3", n.id, len(got))
 		}
 	}
 	if got := a2.received(); len(got) != 1 || got[0] != "deny bob" {
-		t.Errorf("the sender received %q", got)
+		t.Errorf("the first sender received %q, want only \"deny bob\"", got)
 	}
 }
 
@@ -277,7 +277,7 @@ func TestForgedMessageIsNotForwarded(t *testing.T) {
 	liar.tell(t, "forged", honest)
 	liar.tell(t, "genuine", honest, far)
 	if got := far.received(); len(got) != 1 || got[0] != "genuine" {
-		t.Errorf("passed on: %q", got)
+		t.Errorf("forwarded messages = %q, want only \"genuine\"", got)
 	}
 }
 
@@ -291,9 +291,9 @@ func TestLateMemberReceivesCurrentMessages(t *testing.T) {
 	})
 
 	late := cluster.start("b", "r1", nil)
-	waittest.Eventually(t, "the message", func() bool { return len(late.received()) > 0 })
+	waittest.Eventually(t, "the late member has received a message", func() bool { return len(late.received()) > 0 })
 	if got := late.received(); len(got) != 1 || got[0] != "deny ana" {
-		t.Errorf("heard %q", got)
+		t.Errorf("the late member received %q, want only \"deny ana\"", got)
 	}
 }
 
@@ -320,10 +320,10 @@ func TestKeysRotate(t *testing.T) {
 	old.sees(t, "region/x alive")
 
 	if err := a.SetKeys(nil); !fault.Is(err, fault.Invalid) {
-		t.Errorf("no keys: %v", err)
+		t.Errorf("SetKeys without keys: got error %v, want Invalid", err)
 	}
 	if err := a.SetKeys([][]byte{next[:16]}); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a short key: %v", err)
+		t.Errorf("SetKeys with a short key: got error %v, want Invalid", err)
 	}
 }
 
@@ -364,9 +364,9 @@ func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	waittest.Eventually(t, "refused packets",
+	waittest.Eventually(t, "five packets are refused for their label",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["label"] >= 5 })
-	waittest.Eventually(t, "a malformed one",
+	waittest.Eventually(t, "a packet is refused as malformed",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["malformed"] >= 1 })
 
 	// Keep opening connections until the per-address limit is exceeded. A fixed number might not be enough on
@@ -440,7 +440,7 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 	stream(0, overlong, 0)
 	stream(1, []byte("x"), 16<<20)
 
-	waittest.Eventually(t, "six refusals",
+	waittest.Eventually(t, "six messages are refused as malformed",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["malformed"] >= 6 })
 	b.tell(t, "still there", a)
 }
@@ -473,7 +473,7 @@ func TestConfigIsChecked(t *testing.T) {
 				Keys: [][]byte{newKey()}}
 			change(&c)
 			if _, err := gossip.New(c); !fault.Is(err, fault.Invalid) {
-				t.Errorf("%v, want invalid", err)
+				t.Errorf("New: got error %v, want Invalid", err)
 			}
 		})
 	}

@@ -32,7 +32,7 @@ func BenchmarkLargePool(b *testing.B) {
 	defer p.stop()
 	for size := min(25, most); ; size = min(2*size, most) {
 		if !p.growTo(size) {
-			b.Logf("a pool of %d does not form within %s on this machine", size, patience)
+			b.Logf("a pool of %d members did not form within %s on this machine", size, patience)
 			return
 		}
 
@@ -114,7 +114,7 @@ func (p *largePool) measure(b *testing.B) (cores float64) {
 		b.Fatal(err)
 	}
 	if !poll(func() bool { return p.received.Load() >= want }) {
-		b.Fatalf("a message has not reached %d members", want-p.received.Load())
+		b.Fatalf("the broadcast did not reach %d members in time", want-p.received.Load())
 	}
 	b.ReportMetric(time.Since(began).Seconds(), "s-to-reach-all")
 	return cores

@@ -22,5 +22,5 @@ func TestBroadcastSurvivesLostPackets(t *testing.T) {
 	must.Do(t, a.Broadcast([]byte("deny ana")))
 
 	b := cluster.start("b", "r1", nil)
-	waittest.Eventually(t, "the message", func() bool { return slices.Contains(b.received(), "deny ana") })
+	waittest.Eventually(t, "node b has received the message", func() bool { return slices.Contains(b.received(), "deny ana") })
 }

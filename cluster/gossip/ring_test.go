@@ -22,7 +22,7 @@ func (n *node) watch(t *testing.T, alive ...string) {
 		for {
 			for _, m := range n.Members() {
 				if !m.Alive && slices.Contains(alive, m.NodeID) {
-					t.Errorf("%s takes %s for %s", n.id, m.NodeID, m.State())
+					t.Errorf("node %s considers node %s to be %s, want alive", n.id, m.NodeID, m.State())
 				}
 			}
 			select {
@@ -89,7 +89,7 @@ func TestMembershipSurvivesStagedKeyRotation(t *testing.T) {
 	understand()
 	for _, n := range []*node{a, b} {
 		if slices.Contains(n.received()[heard:], "from beyond") {
-			t.Errorf("%s has understood what the revoked node said", n.id)
+			t.Errorf("node %s received a message from the revoked node, want it rejected", n.id)
 		}
 	}
 }

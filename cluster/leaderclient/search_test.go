@@ -51,7 +51,8 @@ func TestSearch(t *testing.T) {
 					},
 				}.Run(ctx)
 				if !slices.Equal(asked, tc.asked) || tc.want == 0 != (err == nil) || err != nil && !fault.Is(err, tc.want) {
-					t.Errorf("asked %v, error %v; want %v, %v", asked, err, tc.asked, tc.want)
+					t.Errorf("Search asked %v and returned error %v; want it to ask %v and return kind %v",
+						asked, err, tc.asked, tc.want)
 				}
 			})
 		})
@@ -69,14 +70,14 @@ func TestCallerCancelsSearch(t *testing.T) {
 		},
 		Failed: func(errs []error) error {
 			if len(errs) != 2 {
-				t.Errorf("errors %v, want one of each candidate", errs)
+				t.Errorf("Failed got the errors %v, want one per candidate", errs)
 			}
 			return enough
 		},
 	}.Run(t.Context())
 
 	if !errors.Is(err, enough) {
-		t.Errorf("error %v", err)
+		t.Errorf("Run: got error %v, want the error that Failed returned", err)
 	}
 }
 
@@ -108,10 +109,10 @@ func TestRetryJitterScalesWithMeshSize(t *testing.T) {
 						return nil
 					}}
 				if err := c.Call(ctx, "report", nil); !fault.Is(err, fault.Unavailable) {
-					t.Error(err)
+					t.Errorf("Call without control nodes: got error %v, want Unavailable", err)
 				}
 				if rounds < tc.least || rounds > tc.most {
-					t.Errorf("%d rounds, want %d to %d", rounds, tc.least, tc.most)
+					t.Errorf("search rounds in ten minutes = %d, want %d to %d", rounds, tc.least, tc.most)
 				}
 			})
 		})

@@ -76,14 +76,15 @@ func TestCallsShareOneSearchWithBackoff(t *testing.T) {
 			calls.Go(func() {
 				err := n.Call(ctx, "renew", n.call)
 				if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), "no quorum") {
-					t.Errorf("error %v, want Unavailable with the reason", err)
+					t.Errorf("Call: got error %v, want Unavailable with the reason \"no quorum\"", err)
 				}
 			})
 		}
 		calls.Wait()
 
 		if got := n.attempts.Load(); got > 22 {
-			t.Errorf("%d attempts in 10 s, want one a second by the search and one by all calls together", got)
+			t.Errorf("attempts in 10 s = %d, want at most 22: one per second by the search, and one by all calls together",
+				got)
 		}
 	})
 }
@@ -101,7 +102,7 @@ func TestWaitingCallsResumeWithTheLeader(t *testing.T) {
 			for range 100 {
 				calls.Go(func() {
 					if err := n.Call(t.Context(), "renew", n.call); err != nil {
-						t.Error(err)
+						t.Errorf("waiting call failed: %v", err)
 					}
 				})
 			}
@@ -131,7 +132,7 @@ func TestCallSucceedsWhileTheLeaderRefusesTheStream(t *testing.T) {
 		})
 
 		if err != nil {
-			t.Error(err)
+			t.Errorf("Call failed, want it to succeed although the tracking stream is refused: %v", err)
 		}
 	})
 }

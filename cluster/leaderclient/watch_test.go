@@ -66,7 +66,7 @@ func TestIdempotentCallLeavesReplacedLeader(t *testing.T) {
 			})
 
 			if (err == nil) != tc.want {
-				t.Errorf("%s: want an answer: %t, got error %v", name, tc.want, err)
+				t.Errorf("%s: want success = %t, got error %v", name, tc.want, err)
 			}
 		})
 	}

@@ -44,7 +44,7 @@ func TestOnlyIssuedCertificatesAreReportedAsRefusedAdmins(t *testing.T) {
 			got = <-refused
 		}
 		if got != want {
-			t.Errorf("reported %q, want %q", got, want)
+			t.Errorf("AdminRefused reported the admin ID %q, want %q", got, want)
 		}
 	}
 }

@@ -37,10 +37,10 @@ func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
 
 	inside, _, _ := connect("control", keyring.RoleControl)
 	if err := plant.Adopt(inside, peer.ProtoProxy, nil); !fault.Is(err, fault.Denied) {
-		t.Errorf("a node that is no proxy sends requests: %v", err)
+		t.Errorf("Adopt for requests from a node that is not a proxy: got error %v, want Denied", err)
 	}
 	if err := plant.Adopt(inside, peer.ProtoMesh, nil); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("a protocol without a listener: %v", err)
+		t.Errorf("Adopt for a protocol without a listener: got error %v, want Unavailable", err)
 	}
 
 	inside, outside, eu := connect("eu", keyring.RoleProxy)
@@ -49,7 +49,7 @@ func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
 	}
 	greeting := make([]byte, 1)
 	if _, err := io.ReadFull(outside, greeting); err != nil || greeting[0] != 'y' || echoes(outside) != nil {
-		t.Fatalf("the plant does not serve: %q, %v", greeting, err)
+		t.Fatalf("greeting = %q, error %v; want \"y\" and a working echo on the adopted connection", greeting, err)
 	}
 
 	c, err := m.dialer(m.node("us", keyring.RoleProxy)).Dial(t.Context(), peer.ProtoReverse, "eu", eu.addr)

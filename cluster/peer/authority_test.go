@@ -80,7 +80,7 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 	for name, root := range map[string]keyring.Authority{"retired root": first, "new root": second} {
 		conn, err := peer.Pinned{Pin: keyring.Pin(root.Certificate)}.Dial(t.Context(), s.addr)
 		if err != nil {
-			t.Errorf("join pinned to the %s: %v", name, err)
+			t.Errorf("join pinned to the %s failed: %v", name, err)
 			continue
 		}
 		conn.Close()
@@ -88,7 +88,7 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 
 	d := m.dialer(issue(key("n1"), "n1"))
 	if err := call(t, client(t, s.addr, d.DialOptions(peer.ProtoMesh, "c1"))); err != nil {
-		t.Errorf("among nodes: %v", err)
+		t.Errorf("call between nodes failed: %v", err)
 	}
 
 	adminKey := newKey()
@@ -111,14 +111,14 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 			Certificates: []tls.Certificate{{Certificate: [][]byte{leaf.Raw}, PrivateKey: adminKey}},
 		})
 		if err := call(t, client(t, s.addr, []grpc.DialOption{grpc.WithTransportCredentials(plain)})); err != nil {
-			t.Errorf("plain gRPC with the %s: %v", name, err)
+			t.Errorf("call by a plain gRPC client that trusts the %s failed: %v", name, err)
 		}
 
 		bundle := peer.Bundle{Roots: roots, TrustDomain: trustDomain}
 		ours := credentials.NewTLS(bundle.ClientTLS(&tls.Certificate{Certificate: [][]byte{leaf.Raw},
 			PrivateKey: adminKey}))
 		if err := call(t, client(t, s.addr, []grpc.DialOption{grpc.WithTransportCredentials(ours)})); err != nil {
-			t.Errorf("our command line with the %s: %v", name, err)
+			t.Errorf("call with the CLI's TLS configuration that trusts the %s failed: %v", name, err)
 		}
 	}
 }

@@ -33,7 +33,7 @@ func TestEntranceConnectionsEvictOnlyEachOther(t *testing.T) {
 	for _, via := range []peer.Via{nil, via, via} {
 		c, err := peer.Pinned{Pin: m.pin(), Via: via}.Dial(t.Context(), p.addr)
 		if err != nil || echoes(c) != nil {
-			t.Fatal("no connection: ", err)
+			t.Fatalf("dial or echo failed: %v", err)
 		}
 		defer c.Close()
 		conns = append(conns, c)
@@ -41,6 +41,6 @@ func TestEntranceConnectionsEvictOnlyEachOther(t *testing.T) {
 
 	ended(t, conns[1])
 	if err := echoes(conns[0]); err != nil {
-		t.Errorf("the direct connection: %v", err)
+		t.Errorf("the direct connection failed, want it not evicted by entrance connections: %v", err)
 	}
 }

@@ -94,7 +94,7 @@ func TestANodeThatMovedIsFound(t *testing.T) {
 
 			err = try(t, d, peer.ProtoRaft, tc.node, "10.0.0.2:7443")
 			if tc.want == 0 && err != nil || tc.want != 0 && !fault.Is(err, tc.want) {
-				t.Errorf("%v, want %v", err, tc.want)
+				t.Errorf("dial: got error %v, want kind %v", err, tc.want)
 			}
 		})
 	}
@@ -125,7 +125,7 @@ func TestANodeIsFoundWhenItsAddressBecomesKnown(t *testing.T) {
 	}
 
 	if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); err != nil {
-		t.Error(err)
+		t.Errorf("dial failed, want it to reach the node at its new address: %v", err)
 	}
 }
 
@@ -148,11 +148,11 @@ func TestSearchForDownNodeIsRateLimited(t *testing.T) {
 	const dials = 1000
 	for range dials {
 		if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); !fault.Is(err, fault.Unavailable) {
-			t.Fatal(err)
+			t.Fatalf("dial of the down node: got error %v, want Unavailable", err)
 		}
 	}
 	if searches := len(net.dialed) - dials; searches < 1 || searches > dials/4 {
-		t.Errorf("%d searches in %d dials", searches, dials)
+		t.Errorf("%d searches in %d dials, want at least one and at most one per four dials", searches, dials)
 	}
 }
 
@@ -189,6 +189,6 @@ func TestDiscoveredAddressIsCachedUntilNodeLeaves(t *testing.T) {
 	d.Recheck()
 	m.setState("c2", keyring.NodeActive)
 	if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.3:7443"); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("after it had left: %v", err)
+		t.Errorf("dial after the node had left: got error %v, want Unavailable", err)
 	}
 }

@@ -99,11 +99,11 @@ func TestRPCAmongNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := s.caller.Load().Name(); got != "node/n1" {
-		t.Errorf("the server saw %s", got)
+		t.Errorf("caller seen by the server = %s, want node/n1", got)
 	}
 	server, err := answered.AuthInfo.(peer.AuthInfo).Conn.Peer()
 	if err != nil || server.Name() != "node/c1" {
-		t.Errorf("the client saw %s, %v", server.Name(), err)
+		t.Errorf("server seen by the client = %s, error %v; want node/c1", server.Name(), err)
 	}
 
 	stream, err := c.Watch(t.Context(), &healthv1.HealthCheckRequest{})
@@ -118,15 +118,15 @@ func TestRPCAmongNodes(t *testing.T) {
 	// open stream.
 	m.setState("n1", keyring.NodeQuarantined)
 	if err := call(t, c); status.Code(err) != codes.PermissionDenied {
-		t.Errorf("a call by a quarantined node: %v", err)
+		t.Errorf("call by a quarantined node: got error %v, want PermissionDenied", err)
 	}
 	s.Recheck()
 	if _, err := stream.Recv(); status.Code(err) != codes.Unavailable {
-		t.Errorf("the open stream of a quarantined node: %v", err)
+		t.Errorf("open stream of a quarantined node: got error %v, want Unavailable", err)
 	}
 
 	m.setState("n1", keyring.NodeActive)
-	waittest.Eventually(t, "the node to call again", func() bool { return call(t, c) == nil })
+	waittest.Eventually(t, "the released node can make calls again", func() bool { return call(t, c) == nil })
 }
 
 func TestRPCByAnAdministratorWithPlainTLS(t *testing.T) {
@@ -142,20 +142,20 @@ func TestRPCByAnAdministratorWithPlainTLS(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := call(t, client(t, s.addr, d.DialOptions(peer.ProtoAdmin, ""))); err != nil {
-		t.Fatalf("our client: %v", err)
+		t.Fatalf("call through peer.Dialer failed: %v", err)
 	}
 	if got := s.caller.Load().Name(); got != "admin/a1" {
-		t.Errorf("the server saw %s", got)
+		t.Errorf("caller seen by the server = %s, want admin/a1", got)
 	}
 
 	plain := credentials.NewTLS(bundle.ClientTLS(cert)) // connects as grpcurl does
 	if err := call(t, client(t, s.addr, []grpc.DialOption{grpc.WithTransportCredentials(plain)})); err != nil {
-		t.Fatalf("a plain gRPC client: %v", err)
+		t.Fatalf("call by a plain gRPC client failed: %v", err)
 	}
 
 	node := client(t, s.addr, m.dialer(m.node("n1", keyring.RoleProxy)).DialOptions(peer.ProtoAdmin, "c1"))
 	if err := call(t, node); status.Code(err) != codes.Unavailable {
-		t.Errorf("a node on the administrators' protocol: %v", err)
+		t.Errorf("call by a node on the admin protocol: got error %v, want Unavailable", err)
 	}
 }
 
@@ -173,12 +173,12 @@ func TestJoinerIsAnonymous(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := s.caller.Load(); got.Name() != "anonymous" || got.RemoteAddr == nil {
-		t.Errorf("the server saw %+v", got)
+		t.Errorf("caller seen by the server = %+v, want anonymous with a remote address", got)
 	}
 
 	conn.Close()
 	if err := call(t, c); status.Code(err) != codes.Unavailable {
-		t.Errorf("a call after the connection is over: %v", err)
+		t.Errorf("call after the connection was closed: got error %v, want Unavailable", err)
 	}
 }
 
@@ -219,7 +219,7 @@ func TestJoinerTrustsOnlyPinnedRoot(t *testing.T) {
 				c.Close()
 			}
 			if !fault.Is(err, tc.want) {
-				t.Fatalf("%v, want %v", err, tc.want)
+				t.Fatalf("Dial: got error %v, want %v", err, tc.want)
 			}
 		})
 	}
@@ -273,7 +273,7 @@ func TestABundleVerifiesByChainUntilThereIsAView(t *testing.T) {
 
 			err = try(t, d, peer.ProtoMesh, tc.node, tc.server.addr)
 			if tc.ok && err != nil || !tc.ok && !fault.Is(err, tc.want) {
-				t.Fatalf("%v, want %v", err, tc.want)
+				t.Fatalf("dial: got error %v, want success = %v or else kind %v", err, tc.ok, tc.want)
 			}
 		})
 	}
@@ -300,7 +300,7 @@ func TestRaftStream(t *testing.T) {
 	a, addr := raft("c1")
 	b, other := raft("c2")
 	if a.Addr().String() != addr {
-		t.Errorf("address %s, want %s", a.Addr(), addr)
+		t.Errorf("Addr() = %s, want %s", a.Addr(), addr)
 	}
 
 	out, err := a.Dial("c2", other, patience)
@@ -318,16 +318,16 @@ func TestRaftStream(t *testing.T) {
 		t.Fatal(err)
 	}
 	if info, err := own.Peer(); err != nil || info.Name() != "node/c1" {
-		t.Errorf("accepted %s, %v", info.Name(), err)
+		t.Errorf("accepted peer = %s, error %v; want node/c1", info.Name(), err)
 	}
 
 	if _, err := a.Dial("c1", other, patience); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("another member answers where c1 was meant: %v", err)
+		t.Errorf("Dial of c1 at the address of c2: got error %v, want Unauthenticated", err)
 	}
 	if _, err := a.Dial("c2", other, 0); !fault.Is(err, fault.Invalid) {
-		t.Errorf("dial without time: %v", err)
+		t.Errorf("Dial with a zero timeout: got error %v, want Invalid", err)
 	}
 	if _, err := a.Dial("c3", "127.0.0.1:1", patience); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("dial of nobody: %v", err)
+		t.Errorf("Dial of an address without a listener: got error %v, want Unavailable", err)
 	}
 }

@@ -232,7 +232,7 @@ func (m *mesh) run(f func(context.Context) error) {
 	m.t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
-			m.t.Errorf("run: %v", err)
+			m.t.Errorf("Run returned an unexpected error: %v", err)
 		}
 	})
 }
@@ -281,6 +281,6 @@ func ended(t *testing.T, c net.Conn) {
 	_, err := c.Read(make([]byte, 1))
 	var timeout net.Error
 	if err == nil || errors.As(err, &timeout) && timeout.Timeout() {
-		t.Fatalf("the connection is still open: %v", err)
+		t.Fatalf("the connection is still open (read error: %v), want it closed by the peer", err)
 	}
 }

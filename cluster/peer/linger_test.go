@@ -20,13 +20,13 @@ func TestALingeringConnectionAdmitsNothing(t *testing.T) {
 	server.Recheck()
 	server.Recheck()
 	if err := echoes(c); err != nil {
-		t.Errorf("it does not linger: %v", err)
+		t.Errorf("the connection failed after the revocation, want it to linger: %v", err)
 	}
 	if _, err := (<-server.accepted).Peer(); !fault.Is(err, fault.Denied) {
-		t.Errorf("peer of it: %v", err)
+		t.Errorf("Peer() of the lingering connection: got error %v, want Denied", err)
 	}
 	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err == nil {
-		t.Error("a revoked node connected")
+		t.Error("a revoked node opened a new connection, want it refused")
 	}
 }
 

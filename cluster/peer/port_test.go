@@ -92,10 +92,10 @@ func TestAdmissionByProtocolAndPeer(t *testing.T) {
 				err := try(t, d, proto, "c1", server.addr)
 				admitted := strings.Contains(" "+tc.wants+" ", " "+proto+" ")
 				if admitted && err != nil {
-					t.Errorf("%s: refused: %v", proto, err)
+					t.Errorf("protocol %s refused the peer, want it admitted: %v", proto, err)
 				}
 				if !admitted && err == nil {
-					t.Errorf("%s: admitted", proto)
+					t.Errorf("protocol %s admitted the peer, want it refused", proto)
 				}
 			}
 		})
@@ -144,7 +144,7 @@ func TestServerIsVerifiedAgainstNodeRecord(t *testing.T) {
 				t.Fatal(err)
 			}
 			if !tc.ok && !fault.Is(err, tc.want) {
-				t.Fatalf("%v, want %v", err, tc.want)
+				t.Fatalf("dial: got error %v, want %v", err, tc.want)
 			}
 		})
 	}
@@ -171,10 +171,10 @@ func TestInvalidTLSHandshakesAreRefused(t *testing.T) {
 			c, err := tls.Dial("tcp", server.addr, tc.config)
 			if err == nil {
 				c.Close()
-				t.Fatalf("admitted as %q", c.ConnectionState().NegotiatedProtocol)
+				t.Fatalf("the handshake succeeded with protocol %q, want it refused", c.ConnectionState().NegotiatedProtocol)
 			}
 			if !strings.Contains(err.Error(), tc.want) {
-				t.Fatalf("%v, want %q", err, tc.want)
+				t.Fatalf("handshake: got error %v, want %q", err, tc.want)
 			}
 		})
 	}
@@ -192,7 +192,7 @@ func TestInvalidTLSHandshakesAreRefused(t *testing.T) {
 				t.Fatal(err)
 			}
 			if c.ConnectionState().DidResume {
-				t.Fatal("a session was resumed")
+				t.Fatal("a TLS session was resumed, want session tickets disabled")
 			}
 			c.Close()
 		}
@@ -214,7 +214,7 @@ func TestRevokedWhileConnected(t *testing.T) {
 	server.Recheck()
 	ended(t, cut)
 	if err := echoes(kept); err != nil {
-		t.Fatalf("another node's connection: %v", err)
+		t.Fatalf("an unrelated node's connection failed, want it kept open: %v", err)
 	}
 
 	m.admins["a1"].RevokedAt = time.Now()
@@ -228,7 +228,7 @@ func TestRevokedWhileConnected(t *testing.T) {
 		t.Error("the dialed connection to a quarantined server is still open")
 	}
 	if _, err := kept.Peer(); !fault.Is(err, fault.Denied) {
-		t.Errorf("peer of it: %v", err)
+		t.Errorf("Peer() of the connection to a quarantined server: got error %v, want Denied", err)
 	}
 }
 
@@ -265,10 +265,10 @@ func TestStalledHandshakesDoNotBlockOthers(t *testing.T) {
 
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
 	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
-		t.Fatalf("a real peer among 200 half-open connections: %v", err)
+		t.Fatalf("a legitimate peer failed to connect among 200 half-open connections: %v", err)
 	}
 	if n := metric(t, registry, "iapmesh_peer_evicted_total"); n < 100 {
-		t.Errorf("%v handshakes were ended, want at least 100", n)
+		t.Errorf("evicted handshakes = %v, want at least 100", n)
 	}
 }
 
@@ -283,7 +283,7 @@ func TestConcurrentHandshakesDoNotEvictEachOther(t *testing.T) {
 	for range 40 {
 		nodes.Go(func() {
 			if err := try(t, d, peer.ProtoMesh, "", server.addr); err != nil {
-				t.Error(err)
+				t.Errorf("concurrent dial failed: %v", err)
 			}
 		})
 	}
@@ -325,7 +325,7 @@ func TestAnonymousConnectionsAreBounded(t *testing.T) {
 
 	ended(t, conns[0])
 	if err := echoes(conns[2]); err != nil {
-		t.Errorf("the newest: %v", err)
+		t.Errorf("the newest anonymous connection failed, want only the oldest evicted: %v", err)
 	}
 
 	brief := m.port(m.node("c2", keyring.RoleControl),
@@ -360,7 +360,7 @@ func TestRemovedNodeIsTreatedAsAnonymous(t *testing.T) {
 	ended(t, first)
 	server.Recheck()
 	if err := echoes(second); err != nil {
-		t.Errorf("the newest: %v", err)
+		t.Errorf("the removed node's newest connection failed, want only the older one evicted: %v", err)
 	}
 }
 
@@ -379,20 +379,20 @@ func TestVerifiedConnectionsAreBounded(t *testing.T) {
 	}
 
 	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err == nil {
-		t.Fatal("a second connection was admitted")
+		t.Fatal("a second connection was admitted with MaxConns = 1, want it refused")
 	}
 	if err := try(t, d, "known", "c1", server.addr); err != nil {
-		t.Errorf("for another protocol: %v", err)
+		t.Errorf("connection for another protocol failed, want a separate limit: %v", err)
 	}
 	if err := try(t, d, "proxies", "c1", server.addr); err != nil {
-		t.Errorf("with requests of users: %v", err)
+		t.Errorf("connection for the proxies' protocol failed, want a separate limit: %v", err)
 	}
 	if err := echoes(first); err != nil {
-		t.Errorf("the first: %v", err)
+		t.Errorf("the first connection failed, want it kept open: %v", err)
 	}
 
 	first.Close()
-	waittest.Eventually(t, "room again", func() bool { return try(t, d, peer.ProtoMesh, "c1", server.addr) == nil })
+	waittest.Eventually(t, "a new connection is admitted", func() bool { return try(t, d, peer.ProtoMesh, "c1", server.addr) == nil })
 }
 
 func TestWithoutAViewNobodyIsAdmitted(t *testing.T) {
@@ -404,7 +404,7 @@ func TestWithoutAViewNobodyIsAdmitted(t *testing.T) {
 
 	m.view.Store(nil)
 	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("dial without view and bundle: %v", err)
+		t.Errorf("dial without a view or a bundle: got error %v, want Unavailable", err)
 	}
 
 	bundled, err := peer.NewDialer(peer.DialConfig{Timeout: patience, Identity: identity(t, cert),
@@ -415,10 +415,10 @@ func TestWithoutAViewNobodyIsAdmitted(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := try(t, bundled, peer.ProtoMesh, "c1", server.addr); err == nil {
-		t.Error("a server without a view admitted a node")
+		t.Error("a server without a view admitted a node, want it refused")
 	}
 	if err := try(t, bundled, peer.ProtoJoin, "c1", server.addr); err != nil {
-		t.Errorf("a join needs no view: %v", err)
+		t.Errorf("join connection failed, want it to work without a view: %v", err)
 	}
 }
 
@@ -441,12 +441,12 @@ func TestRenewalSwapsTheCertificate(t *testing.T) {
 	}
 	defer c.Close()
 	if got := c.ConnectionState().PeerCertificates[0]; string(got.Raw) != string(next.Certificate[0]) {
-		t.Error("the old certificate was served")
+		t.Error("the server presented the old certificate, want the renewed one")
 	}
 
 	if err := id.Set(&tls.Certificate{Certificate: next.Certificate, PrivateKey: newKey()}); !fault.Is(err,
 		fault.Invalid) {
-		t.Errorf("set with a foreign private key: %v", err)
+		t.Errorf("Set with a mismatched private key: got error %v, want Invalid", err)
 	}
 }
 
@@ -456,12 +456,12 @@ func TestListenRejectsInvalidPolicyAndDuplicateProtocol(t *testing.T) {
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
 	for _, policy := range []peer.Policy{"", "role:", "everybody"} {
 		if _, err := server.Listen("x", policy); !fault.Is(err, fault.Invalid) {
-			t.Errorf("policy %q: %v", policy, err)
+			t.Errorf("Listen with policy %q: got error %v, want Invalid", policy, err)
 		}
 	}
 
 	if _, err := server.Listen(peer.ProtoJoin, peer.Nobody); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a name twice: %v", err)
+		t.Errorf("Listen for a duplicate protocol: got error %v, want Invalid", err)
 	}
 }
 
@@ -485,14 +485,14 @@ func TestAClosedListenerRefusesItsProtocolOnly(t *testing.T) {
 	l.Close()
 	ended(t, waiting)
 	if _, err := l.Accept(); err == nil {
-		t.Error("a closed listener accepts")
+		t.Error("Accept on a closed listener succeeded, want an error")
 	}
 
 	if err := try(t, d, "extra", "c1", server.addr); err == nil {
-		t.Error("a closed protocol is served")
+		t.Error("dial of the closed listener's protocol succeeded, want it refused")
 	}
 	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
-		t.Errorf("the other protocol: %v", err)
+		t.Errorf("dial of another protocol failed, want it unaffected: %v", err)
 	}
 }
 
@@ -506,7 +506,7 @@ func TestConcurrentDials(t *testing.T) {
 	for range 40 {
 		wg.Go(func() {
 			if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
-				t.Error(err)
+				t.Errorf("concurrent dial failed: %v", err)
 			}
 		})
 	}

@@ -92,23 +92,23 @@ func TestRelayCannotReadOrModifyTraffic(t *testing.T) {
 	}
 	if who, err := at.(*peer.Conn).Peer(); err != nil || who.Node.ID != "us" ||
 		who.RemoteAddr.String() != callerAddress.String() {
-		t.Errorf("the site sees %+v: %v", who, err)
+		t.Errorf("caller seen by the site = %+v, error %v; want node us with the relayed address", who, err)
 	}
 
 	const request = "the user's cookie"
 	got := make([]byte, len(request))
 	io.WriteString(c, request)
 	if _, err := io.ReadFull(at, got); err != nil || string(got) != request {
-		t.Fatalf("the site gets %q: %v", got, err)
+		t.Fatalf("the site read %q, error %v; want the request", got, err)
 	}
 	if bytes.Contains(relay.seen.Bytes(), []byte(request)) {
-		t.Error("the relay has read the request")
+		t.Error("the relay saw the request in plain text, want it encrypted")
 	}
 
 	relay.changes = true
 	io.WriteString(c, request)
 	if n, err := at.Read(got); err == nil {
-		t.Errorf("the site takes a changed request: %q", got[:n])
+		t.Errorf("the site accepted the modified request %q, want an error", got[:n])
 	}
 }
 
@@ -138,7 +138,7 @@ func TestBothEndsOfARelayedConnectionVerifyEachOther(t *testing.T) {
 
 	s := newRelayScene(t, keyring.RoleAggregator)
 	if err := s.site.AdoptRelayed(s.inside, peer.ProtoProxy, nil, callerAddress); !fault.Is(err, fault.Denied) {
-		t.Errorf("a relay that is no proxy: %v", err)
+		t.Errorf("AdoptRelayed from a relay that is not a proxy: got error %v, want Denied", err)
 	}
 }
 
@@ -148,7 +148,7 @@ func TestAPrivateProxyCannotRelay(t *testing.T) {
 	s.nodes["relay"].Private = true
 	s.publish()
 	if err := s.site.AdoptRelayed(s.inside, peer.ProtoProxy, nil, callerAddress); !fault.Is(err, fault.Denied) {
-		t.Errorf("want it denied: %v", err)
+		t.Errorf("AdoptRelayed from a private proxy: got error %v, want Denied", err)
 	}
 }
 
@@ -171,7 +171,7 @@ func TestSourceCIDRsApplyToRelayedCallers(t *testing.T) {
 			err = echoes(c)
 		}
 		if (err == nil) != admitted {
-			t.Errorf("from %s: %v", from, err)
+			t.Errorf("caller at %s: got error %v, want admitted = %v", from, err, admitted)
 		}
 	}
 }

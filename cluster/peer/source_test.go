@@ -91,7 +91,7 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 		"the node itself, anywhere":      {identity(t, server), "127.0.0.4", peer.ProtoMesh, true},
 	} {
 		if _, err := dial(tc.who, tc.source, tc.proto); (err == nil) != tc.admits {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want admitted = %v", name, err, tc.admits)
 		}
 	}
 
@@ -114,6 +114,6 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 
 	ended(t, open)
 	if err := echoes(stays); err != nil {
-		t.Errorf("a node under another key: %v", err)
+		t.Errorf("the connection of a node with another key failed, want it kept open: %v", err)
 	}
 }

@@ -65,7 +65,7 @@ func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 	l.(interface{ StopAccepting() }).StopAccepting()
 	if late, err := m.dialer(cert).Dial(t.Context(), "extra", "", server.addr); err == nil {
 		late.Close()
-		t.Error("a later client is not refused before it can send")
+		t.Error("a client connected after StopAccepting, want it refused before it can send")
 	}
 
 	if err := link.flush(); err != nil {
@@ -79,9 +79,9 @@ func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 
 	got := make([]byte, len("an order"))
 	if _, err := io.ReadFull(c, got); err != nil || string(got) != "an order" {
-		t.Errorf("read %q, %v", got, err)
+		t.Errorf("the server read %q, error %v; want \"an order\"", got, err)
 	}
 	if _, err := l.Accept(); !errors.Is(err, net.ErrClosed) {
-		t.Errorf("after the last connection: %v", err)
+		t.Errorf("Accept after the last pending connection: got error %v, want net.ErrClosed", err)
 	}
 }

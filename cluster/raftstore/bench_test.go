@@ -148,7 +148,7 @@ func BenchmarkFailover(b *testing.B) {
 			start := time.Now()
 			g.net.Cut(old.addr)
 			var rev store.Revision
-			waittest.Eventually(b, "a commit elsewhere", func() bool {
+			waittest.Eventually(b, "another member accepts a commit", func() bool {
 				for _, m := range g.others(old) {
 					var err error
 					if rev, err = m.Commit(b.Context(), txntest.Put("k", "v")); err == nil {
@@ -203,7 +203,7 @@ func BenchmarkVisible(b *testing.B) {
 	}
 
 	if leader.State().Role != "leader" {
-		b.Fatal("the leader changed")
+		b.Fatal("the leader changed during the benchmark, so the results are invalid")
 	}
 
 	report := func(name string, d []time.Duration, limit time.Duration) {

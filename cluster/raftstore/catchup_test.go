@@ -79,17 +79,17 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 				}
 			}()
 
-			waittest.Eventually(t, "it has come to the state before the block",
+			waittest.Eventually(t, "the member has applied the state from before ana was blocked",
 				func() bool { return stalled.Load() && !m.Revision().Before(allowed) })
 			if e, err := m.Get(t.Context(), "ana"); !fault.Is(err, fault.Unavailable) {
-				t.Errorf("on the way: ana is %q, %v", e.Value, err)
+				t.Errorf("Get during catch-up = %q, %v; want Unavailable", e.Value, err)
 			}
 			crashed := killed(t, m)
 
 			open()
 			if c := <-first; !slices.ContainsFunc(c.Entries,
 				func(e store.Entry) bool { return string(e.Value) == "blocked" }) {
-				t.Errorf("a watch began at %s, before the block at %s", c.Revision, blocked)
+				t.Errorf("the watch began at %s, want it to include the block at %s", c.Revision, blocked)
 			}
 
 			// After a restart without a leader, the member serves a state that has caught up, but not an
@@ -101,15 +101,16 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got := value(t, g.back(cfg, m.addr), "ana"); got != "blocked" {
-				t.Errorf("after a restart: ana is %q", got)
+				t.Errorf("ana after a restart = %q, want \"blocked\"", got)
 			}
 			if left := raftstore.CatchUpFile(cfg.Dir); left != "" {
-				t.Errorf("after a restart: %s is still there", left)
+				t.Errorf("the catch-up file %s still exists after a restart, want it removed", left)
 			}
 
 			m = g.start(crashed, "")
 			if entries, _, err := m.List(t.Context(), ""); !fault.Is(err, fault.Unavailable) {
-				t.Errorf("after a crash on the way: %d entries, %v", len(entries), err)
+				t.Errorf("List after a crash during catch-up returned %d entries and error %v, want Unavailable",
+					len(entries), err)
 			}
 			waittest.Eventually(t, "it waits for a leader", m.Waiting)
 		})
@@ -133,7 +134,7 @@ func TestSingleMemberStartsWithoutMarker(t *testing.T) {
 	m.end(t)
 	m.cfg.Bootstrap = false
 	m = g.start(m.cfg, m.addr)
-	waittest.Eventually(t, "it has begun a term",
+	waittest.Eventually(t, "the member has begun a new term as leader",
 		func() bool { return m.State().Role == "leader" && m.LastIndex() > blocked.Index })
 
 	m.end(t)
@@ -145,7 +146,7 @@ func TestSingleMemberStartsWithoutMarker(t *testing.T) {
 	defer cancel()
 	for c, err := range g.start(m.cfg, m.addr).Watch(ctx, store.Revision{}) {
 		if err != nil || c.Revision != blocked {
-			t.Errorf("a watch began at %s, want %s: %v", c.Revision, blocked, err)
+			t.Errorf("the watch began at %s, want %s; error: %v", c.Revision, blocked, err)
 		}
 		break
 	}

@@ -221,7 +221,7 @@ func (g *group) start(cfg raftstore.Config, addr string) *member {
 	g.t.Helper()
 	m, err := g.tryStart(cfg, addr)
 	if err != nil {
-		g.t.Fatalf("open: %v", err)
+		g.t.Fatalf("starting a member failed: %v", err)
 	}
 	return m
 }
@@ -252,7 +252,7 @@ func (g *group) tryStart(cfg raftstore.Config, addr string) (*member, error) {
 func (m *member) end(t testing.TB) {
 	t.Helper()
 	if err := m.wait(); err != nil {
-		t.Errorf("run of %s: %v", m.cfg.NodeID, err)
+		t.Errorf("Run of %s returned an unexpected error: %v", m.cfg.NodeID, err)
 	}
 }
 
@@ -312,7 +312,7 @@ func (g *group) stand(m *member) {
 	g.t.Helper()
 	if err := g.call(patience).TimeoutNow("", raft.ServerAddress(m.addr),
 		&raft.TimeoutNowRequest{RPCHeader: from("")}, &raft.TimeoutNowResponse{}); err != nil {
-		g.t.Fatalf("have %s stand for election: %v", m.cfg.NodeID, err)
+		g.t.Fatalf("TimeoutNow request to %s failed: %v", m.cfg.NodeID, err)
 	}
 }
 
@@ -345,7 +345,7 @@ func (g *group) commit(txn store.Txn, without ...*member) (rev store.Revision) {
 // error is Unavailable, which means that the member is not the leader or that the outcome is unknown.
 func (g *group) attempt(without []*member, ask func(leader *member) error) {
 	g.t.Helper()
-	waittest.Eventually(g.t, "an answer of the leader", func() bool {
+	waittest.Eventually(g.t, "a call to the leader succeeds", func() bool {
 		err := ask(g.leader(without...))
 		if err != nil && !fault.Is(err, fault.Unavailable) {
 			g.t.Fatal(err)
@@ -358,7 +358,7 @@ func (g *group) attempt(without []*member, ask func(leader *member) error) {
 func (g *group) leader(without ...*member) *member {
 	g.t.Helper()
 	var leader *member
-	waittest.Eventually(g.t, "a leader", func() bool {
+	waittest.Eventually(g.t, "a member is the leader", func() bool {
 		for _, m := range g.members {
 			if m.State().Role == "leader" && !slices.Contains(without, m) && m.QuorumRound(g.t.Context()) == nil {
 				leader = m

@@ -30,13 +30,13 @@ func TestCommandEncodingRoundTrips(t *testing.T) {
 	for name, want := range commands {
 		got, epoch, err := raftstore.DecodeCommand(raftstore.EncodeCommit(want))
 		if diff := cmp.Diff(want, got, cmpopts.EquateEmpty()); diff != "" || epoch != 0 || err != nil {
-			t.Errorf("%s: epoch %d, error %v, diff %s", name, epoch, err, diff)
+			t.Errorf("%s: decoded epoch %d and error %v, want 0 and none; diff (-want +got):\n%s", name, epoch, err, diff)
 		}
 	}
 
 	if txn, epoch, err := raftstore.DecodeCommand(raftstore.EncodeEpoch(7)); epoch != 7 || err != nil ||
 		len(txn.Puts) > 0 {
-		t.Errorf("epoch: %d, %v", epoch, err)
+		t.Errorf("decoded epoch command: epoch %d, error %v; want epoch 7 and no transaction", epoch, err)
 	}
 }
 
@@ -45,7 +45,7 @@ func TestMalformedCommandsAreRefused(t *testing.T) {
 	whole := raftstore.EncodeCommit(commands["everything"])
 	for n := range len(whole) {
 		if _, _, err := raftstore.DecodeCommand(whole[:n]); err == nil {
-			t.Errorf("the first %d bytes of %d pass for a command", n, len(whole))
+			t.Errorf("a command truncated to %d of %d bytes was decoded, want an error", n, len(whole))
 		}
 	}
 
@@ -58,7 +58,7 @@ func TestMalformedCommandsAreRefused(t *testing.T) {
 		"an endless value":    binary.AppendUvarint([]byte{1, 0, 0, 1, 1, 'k'}, math.MaxUint64),
 	} {
 		if _, _, err := raftstore.DecodeCommand(b); err == nil {
-			t.Errorf("%s passes for a command", name)
+			t.Errorf("%s: DecodeCommand succeeded, want an error", name)
 		}
 	}
 }
@@ -80,15 +80,15 @@ func FuzzDecodeCommand(f *testing.F) {
 		if epoch != 0 {
 			again = raftstore.EncodeEpoch(epoch)
 		} else if err := txn.Validate(); err != nil {
-			t.Fatalf("decoded what no engine accepts: %v", err)
+			t.Fatalf("DecodeCommand accepted an invalid transaction: %v", err)
 		}
 		if len(again) > len(b) {
-			t.Fatalf("%d bytes became %d", len(b), len(again))
+			t.Fatalf("a command of %d bytes was re-encoded to %d bytes, want no growth", len(b), len(again))
 		}
 
 		txn2, epoch2, err := raftstore.DecodeCommand(again)
 		if diff := cmp.Diff(txn, txn2, cmpopts.EquateEmpty()); diff != "" || epoch != epoch2 || err != nil {
-			t.Fatalf("decoded again: epoch %d then %d, error %v, diff %s", epoch, epoch2, err, diff)
+			t.Fatalf("the round trip changed the command: epoch %d became %d, error %v, diff:\n%s", epoch, epoch2, err, diff)
 		}
 	})
 }
@@ -116,12 +116,12 @@ func FuzzDecodeSnapshot(f *testing.F) {
 		}
 		again, err := raftstore.DecodeSnapshot(bytes.NewReader(first.Bytes()))
 		if err != nil {
-			t.Fatalf("what was decoded cannot be decoded again: %v", err)
+			t.Fatalf("DecodeSnapshot rejected a re-encoded snapshot: %v", err)
 		}
 
 		if err := raftstore.EncodeSnapshot(&second, again); err != nil ||
 			!bytes.Equal(first.Bytes(), second.Bytes()) {
-			t.Fatalf("encoded twice, it differs (%v)", err)
+			t.Fatalf("the snapshot's encoding changed in a round trip, want identical bytes (error: %v)", err)
 		}
 	})
 }

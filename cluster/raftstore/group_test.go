@@ -53,10 +53,10 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 	rev := g.commit(txntest.Put("after", "cut"), old)
 	<-first.over // the old leader steps down by itself
 	if _, err := old.Commit(t.Context(), txntest.Put("lost", "write")); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("commit at the leader that was cut off: %v, want unavailable", err)
+		t.Errorf("commit at the partitioned leader: got error %v, want Unavailable", err)
 	}
 	if got := value(t, old, "before"); got != "cut" {
-		t.Errorf("the member that is cut off reads %q", got)
+		t.Errorf("local read at the partitioned member = %q, want \"cut\"", got)
 	}
 
 	fenced := txntest.Put("after", "fenced")
@@ -65,7 +65,7 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 		_, err := leader.Commit(t.Context(), fenced)
 		switch {
 		case err == nil:
-			t.Error("commit under the old term: it was taken")
+			t.Error("a commit with the old term succeeded, want Conflict")
 		case fault.Is(err, fault.Conflict):
 			err = nil
 		}
@@ -78,7 +78,7 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 	}
 	for _, m := range g.others(old) {
 		if got, want := dump(t, m), dump(t, old); got != want {
-			t.Errorf("after healing %s has %s, want %s", m.cfg.NodeID, got, want)
+			t.Errorf("after the partition healed, %s has the state %s, want %s", m.cfg.NodeID, got, want)
 		}
 	}
 }
@@ -95,7 +95,7 @@ func TestCallsOutliveDeadConnections(t *testing.T) {
 	l.Close()
 	_, refused := net.Dial("unix", l.Addr().String())
 	if !errors.Is(refused, syscall.ECONNREFUSED) {
-		t.Fatal(refused)
+		t.Fatalf("dial of the closed socket: got error %v, want ECONNREFUSED", refused)
 	}
 
 	for name, tc := range map[string]struct {
@@ -123,7 +123,8 @@ func TestCallsOutliveDeadConnections(t *testing.T) {
 	endless := 0
 	if err := raftstore.Retry(func() error { endless++; return io.EOF }); !errors.Is(err, io.EOF) ||
 		endless > 10 {
-		t.Errorf("a member that closes every connection: %d calls, %v", endless, err)
+		t.Errorf("Retry against a member that closes every connection: %d calls, error %v; want at most 10 and io.EOF",
+			endless, err)
 	}
 }
 
@@ -145,13 +146,14 @@ func TestFollowersReportLeader(t *testing.T) {
 			var elsewhere *raftstore.NotLeaderError
 			if !errors.As(err, &elsewhere) || elsewhere.ID != leader.cfg.NodeID || elsewhere.Addr != leader.addr ||
 				!fault.Is(err, fault.Unavailable) {
-				t.Errorf("%s at %s: %v, want the leader's name and address", what, m.cfg.NodeID, err)
+				t.Errorf("%s at follower %s: got error %v, want a NotLeaderError with the leader's name and address",
+					what, m.cfg.NodeID, err)
 			}
 		}
 
 		if st := m.State(); st.Role != "follower" || m.Revision() != rev ||
 			st.LastContact < 0 || st.Term == 0 {
-			t.Errorf("state of %s: %+v", m.cfg.NodeID, st)
+			t.Errorf("state of %s = %+v, want an up-to-date follower with a term and contact to the leader", m.cfg.NodeID, st)
 		}
 	}
 }
@@ -172,13 +174,13 @@ func TestALoneVoterOfThreeNeitherCommitsNorSyncs(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	if _, err := leader.Commit(ctx, txntest.Put("k", "w")); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("commit: %v", err)
+		t.Errorf("Commit without a quorum: got error %v, want Unavailable", err)
 	}
 	if err := leader.QuorumRound(ctx); !fault.Is(err, fault.Unavailable) || ctx.Err() != nil {
-		t.Errorf("quorum round: %v", err)
+		t.Errorf("QuorumRound without a quorum: got error %v, want Unavailable before the deadline", err)
 	}
 	if e, err := leader.Get(t.Context(), "k"); err != nil || e.Revision != rev {
-		t.Errorf("local read: %+v, %v", e, err)
+		t.Errorf("local read = %+v, %v; want the entry at its committed revision", e, err)
 	}
 }
 
@@ -198,12 +200,12 @@ func TestACommitWhoseContextEndsIsInDoubt(t *testing.T) {
 
 	_, err := m.Commit(ctx, txntest.Put("k", "v"))
 	if !errors.Is(err, store.ErrInDoubt) || !errors.Is(err, context.Canceled) {
-		t.Errorf("commit: %v, want in doubt, because of the context", err)
+		t.Errorf("Commit: got error %v, want both ErrInDoubt and context.Canceled", err)
 	}
 
 	disk.stalls.Store(false)
 	close(disk.gate)
-	waittest.Eventually(t, "the commit that was in doubt", func() bool {
+	waittest.Eventually(t, "the commit that was in doubt is applied", func() bool {
 		_, err := m.Get(t.Context(), "k")
 		return err == nil
 	})
@@ -277,10 +279,10 @@ func TestStalledDiskStopsLeader(t *testing.T) {
 		case err := <-m.done:
 			m.done <- err
 			if !errors.Is(err, raftstore.ErrDiskStalled) {
-				t.Errorf("run: %v", err)
+				t.Errorf("Run: got error %v, want ErrDiskStalled", err)
 			}
 		case <-time.After(patience):
-			t.Fatal("run did not end")
+			t.Fatal("timed out waiting until Run returns after the disk stalled")
 		}
 
 		g.awaitSilenceOf(m)
@@ -302,13 +304,13 @@ func TestFailingDiskStopsMember(t *testing.T) {
 
 	disk.fails.Store(true)
 	if _, err := m.Commit(t.Context(), txntest.Put("k", "v")); !errors.Is(err, store.ErrInDoubt) {
-		t.Errorf("commit: %v, want in doubt", err)
+		t.Errorf("Commit on a failing disk: got error %v, want ErrInDoubt", err)
 	}
 
 	err := <-m.done
 	m.done <- err
 	if !errors.Is(err, raftstore.ErrDiskFailed) {
-		t.Errorf("run: %v", err)
+		t.Errorf("Run: got error %v, want ErrDiskFailed", err)
 	}
 }
 
@@ -318,7 +320,7 @@ func TestFollowersLearnOfCommitImmediately(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.CommitTimeout = 10 * patience })
 	leader := g.leader()
-	waittest.Eventually(t, "pipelines to all", func() bool { // a nudge is lost while Raft is still opening a pipeline
+	waittest.Eventually(t, "the leader has a pipeline to every follower", func() bool { // a nudge is lost while Raft is still opening a pipeline
 		rev := txntest.Commit(t, leader, txntest.Put("k", "warm"))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -359,18 +361,18 @@ func TestAFollowerFarBehindGetsASnapshot(t *testing.T) {
 		if c.Reset {
 			break // a reset is the only way to catch up from here
 		}
-		t.Fatalf("a change at %v came, though the log that held it is gone", c.Revision)
+		t.Fatalf("got an incremental change at %v, want a reset because the log was truncated", c.Revision)
 	}
 
 	txntest.Wait(t, behind, rev)
 	if got, want := dump(t, behind), dump(t, leader); got != want {
-		t.Errorf("after the snapshot: %s\nwant %s", got, want)
+		t.Errorf("follower's state after the snapshot = %s\nwant %s", got, want)
 	}
 
 	// The follower stores the snapshot under its own seal, and can restart from it.
 	behind.end(t)
 	if got := dump(t, g.start(behind.cfg, behind.addr)); got != dump(t, leader) {
-		t.Error("the state after a restart differs")
+		t.Error("the follower's state after a restart differs from the leader's")
 	}
 }
 
@@ -388,7 +390,7 @@ func TestAddAndRemoveMembers(t *testing.T) {
 	txntest.Wait(t, b, txntest.Commit(t, first, txntest.Put("k", "v")))
 	want := []raftstore.Server{{ID: "node-0", Addr: first.addr, Voter: true}, {ID: "node-b", Addr: b.addr}}
 	if got, err := first.Servers(); err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
-		t.Errorf("members %v, %v, want %v", got, err, want)
+		t.Errorf("Servers() = %v, %v; want %v", got, err, want)
 	}
 
 	if err := first.AddVoter(t.Context(), "node-b", b.addr); err != nil {
@@ -399,7 +401,7 @@ func TestAddAndRemoveMembers(t *testing.T) {
 	}
 	g.members = append(g.members, b)
 	if leader := g.leader(first); leader != b {
-		t.Fatalf("%s leads", leader.cfg.NodeID)
+		t.Fatalf("leader after the transfer = %s, want node-b", leader.cfg.NodeID)
 	}
 
 	if err := b.RemoveServer(t.Context(), "node-0"); err != nil {
@@ -408,7 +410,7 @@ func TestAddAndRemoveMembers(t *testing.T) {
 	first.end(t)
 	txntest.Commit(t, b, txntest.Put("k", "alone again"))
 	if got, err := b.Servers(); err != nil || len(got) != 1 {
-		t.Errorf("members %v, %v", got, err)
+		t.Errorf("Servers() after the removal = %v, %v; want one member", got, err)
 	}
 }
 
@@ -420,15 +422,15 @@ func TestNewEpochResetsWatches(t *testing.T) {
 
 	r2, err := m.AdvanceEpoch(t.Context(), 5)
 	if err != nil || r2.Epoch != 5 || !r1.Before(r2) {
-		t.Fatalf("advance epoch: %v, %v", r2, err)
+		t.Fatalf("AdvanceEpoch(5) = %v, %v; want a later revision in epoch 5", r2, err)
 	}
 	if _, err := m.AdvanceEpoch(t.Context(), 5); !fault.Is(err, fault.Conflict) {
-		t.Errorf("the same epoch again: %v", err)
+		t.Errorf("AdvanceEpoch to the same epoch: got error %v, want Conflict", err)
 	}
 
 	for c, err := range m.Watch(t.Context(), r1) {
 		if err != nil || !c.Reset || c.Revision != r2 || len(c.Entries) != 1 || c.Entries[0].Revision != r1 {
-			t.Errorf("watch from the old epoch: %+v, %v", c, err)
+			t.Errorf("watch from the old epoch = %+v, %v; want a reset with one entry that keeps its revision", c, err)
 		}
 		break
 	}
@@ -436,13 +438,13 @@ func TestNewEpochResetsWatches(t *testing.T) {
 	guarded := txntest.Put("k", "w")
 	guarded.Guards = []store.Guard{{Key: "k", Revision: r1}} // entries keep their revisions
 	if r3 := txntest.Commit(t, m, guarded); r3.Epoch != 5 {
-		t.Errorf("commit in the new epoch: %v", r3)
+		t.Errorf("revision of the next commit = %v, want epoch 5", r3)
 	}
 
 	want := dump(t, m)
 	m.end(t)
 	if got := dump(t, g.start(m.cfg, m.addr)); got != want {
-		t.Errorf("after a restart %s, want %s", got, want)
+		t.Errorf("state after a restart = %s, want %s", got, want)
 	}
 }
 
@@ -466,10 +468,10 @@ func TestMetrics(t *testing.T) {
 	if got["iapmesh_raft_is_leader"] != 1 || got["iapmesh_raft_commit_seconds"] != 1 ||
 		got["iapmesh_raft_term"] < 1 ||
 		got["iapmesh_raft_applied_index"] < float64(rev.Index) || got["iapmesh_raft_last_contact_seconds"] != 0 {
-		t.Errorf("metrics: %v", got)
+		t.Errorf("metrics = %v, want is_leader 1, one commit, a term, a current applied index and last_contact 0", got)
 	}
 	if problems, err := testutil.GatherAndLint(registry); err != nil || len(problems) > 0 {
-		t.Errorf("lint: %v, %v", problems, err)
+		t.Errorf("metric lint problems = %v, error %v; want neither", problems, err)
 	}
 }
 
@@ -485,6 +487,6 @@ func TestShutdownDoesNotWaitForDownMember(t *testing.T) {
 	began := time.Now()
 	leader.end(t)
 	if took := time.Since(began); took > 30*time.Second {
-		t.Errorf("it took %v", took)
+		t.Errorf("shutdown took %v, want at most 30s", took)
 	}
 }

@@ -52,7 +52,7 @@ func TestALeaderThatCannotStoreTheNextTermStopsLeading(t *testing.T) {
 		go old.TransferLeadership(ctx)
 		<-leading.Done()
 		if ctx.Err() != nil {
-			t.Error("the work of the old leader goes on")
+			t.Error("the old leader's RunAsLeader context was not canceled in time, want it canceled when the disk hangs")
 		}
 		return nil
 	})

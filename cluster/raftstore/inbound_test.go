@@ -45,7 +45,7 @@ func TestCandidateVotesDespiteKnownLeader(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	waittest.Eventually(t, "a candidate", func() bool { return m.State().Role == "candidate" })
+	waittest.Eventually(t, "the member is a candidate", func() bool { return m.State().Role == "candidate" })
 	g.stand(m) // from now on, a heartbeat in its own term leaves it a candidate
 	out, addr, term := g.call(patience), raft.ServerAddress(m.addr), m.State().Term
 	heartbeat := &raft.AppendEntriesRequest{RPCHeader: from("node-c"), Term: term}
@@ -53,7 +53,7 @@ func TestCandidateVotesDespiteKnownLeader(t *testing.T) {
 		t.Fatal(err)
 	}
 	if id, _ := m.Leader(); m.State().Role != "candidate" || id != "" {
-		t.Errorf("after a heartbeat: %s led by %q, want a candidate without a leader", m.State().Role, id)
+		t.Errorf("after a heartbeat: role = %s, leader = %q; want a candidate without a leader", m.State().Role, id)
 	}
 
 	for _, candidate := range []string{"node-b", "node-that-it-does-not-know"} {
@@ -61,12 +61,12 @@ func TestCandidateVotesDespiteKnownLeader(t *testing.T) {
 		var preVote raft.RequestPreVoteResponse
 		if err := out.RequestPreVote("", addr, &raft.RequestPreVoteRequest{RPCHeader: from(candidate), Term: term,
 			LastLogIndex: 1000, LastLogTerm: term}, &preVote); err != nil || !preVote.Granted {
-			t.Errorf("pre-vote for %s: %+v, %v", candidate, preVote, err)
+			t.Errorf("pre-vote for %s = %+v, %v; want it granted", candidate, preVote, err)
 		}
 		var vote raft.RequestVoteResponse
 		if err := out.RequestVote("", addr, &raft.RequestVoteRequest{RPCHeader: from(candidate), Term: term,
 			LastLogIndex: 1000, LastLogTerm: term}, &vote); err != nil || !vote.Granted {
-			t.Errorf("vote for %s: %+v, %v", candidate, vote, err)
+			t.Errorf("vote for %s = %+v, %v; want it granted", candidate, vote, err)
 		}
 	}
 }
@@ -90,15 +90,17 @@ func TestHeartbeatsWhileTheDiskIsBusy(t *testing.T) {
 	}
 
 	if success, err := heartbeat(term, patience); !success || err != nil {
-		t.Errorf("a heartbeat of its term: %v, %v: a slow disk costs the leader its lease", success, err)
+		t.Errorf("heartbeat in the current term: success = %v, error %v; want success, or a slow disk would cost the leader its lease",
+			success, err)
 	}
 	if _, err := heartbeat(term+1, time.Second); err == nil || m.State().Term != term {
-		t.Errorf("the term changed from %d to %d beside a write of the old term", term, m.State().Term)
+		t.Errorf("a heartbeat of the next term was handled during a pending write: term was %d and is %d, want a timeout and no change",
+			term, m.State().Term)
 	}
 
 	disk.stalls.Store(false)
 	close(disk.gate)
 	if success, err := heartbeat(term+1, patience); !success || err != nil {
-		t.Errorf("a heartbeat of the next term, after the write: %v, %v", success, err)
+		t.Errorf("heartbeat of the next term after the write: success = %v, error %v; want success", success, err)
 	}
 }

@@ -78,7 +78,7 @@ func (r *recorder) grow(t *testing.T, by int) {
 		return len(r.history)
 	}
 	before := count()
-	waittest.Eventually(t, "more operations", func() bool { return count() >= before+by })
+	waittest.Eventually(t, "enough further operations are recorded", func() bool { return count() >= before+by })
 }
 
 // Clients write and read at random members while leaders are cut off and deposed. Reads use the sequence
@@ -126,9 +126,9 @@ func TestReadsAreLinearizableUnderLeaderChanges(t *testing.T) {
 
 	result, info := porcupine.CheckOperationsVerbose(registers, rec.history, 10*time.Minute)
 	if result != porcupine.Ok {
-		t.Errorf("history of %d operations is %s", len(rec.history), result)
+		t.Errorf("linearizability check of %d operations = %s, want Ok", len(rec.history), result)
 		if err := porcupine.VisualizePath(registers, info, t.ArtifactDir()+"/history.html"); err != nil {
-			t.Log(err)
+			t.Logf("cannot write the visualization: %v", err)
 		}
 	}
 	t.Logf("%d operations, %d in doubt, %d changes of leader", len(rec.history), rec.unknown, changes)
@@ -144,7 +144,7 @@ func (r *recorder) write(ctx context.Context, t *testing.T, client int, at *memb
 	case errors.Is(err, store.ErrInDoubt):
 		r.add(client, in, call, "", math.MaxInt64) // the write may take effect at any later time
 	case !errors.As(err, &elsewhere) && ctx.Err() == nil:
-		t.Errorf("commit: %v", err)
+		t.Errorf("Commit: got error %v, want success, ErrInDoubt or NotLeaderError", err)
 	}
 }
 
@@ -164,7 +164,7 @@ func (r *recorder) read(ctx context.Context, t *testing.T, client int, leader, a
 	e, err := at.Get(ctx, in.key)
 	if err != nil && !fault.Is(err, fault.NotFound) {
 		if ctx.Err() == nil {
-			t.Errorf("get: %v", err)
+			t.Errorf("Get: got error %v, want a value or NotFound", err)
 		}
 		return
 	}

@@ -22,22 +22,22 @@ func TestCommitIsNotReportedIfTheMarkerFails(t *testing.T) {
 	}
 
 	if _, err := m.Commit(t.Context(), txntest.Put("ana", "blocked")); !errors.Is(err, store.ErrInDoubt) {
-		t.Fatalf("commit: %v, want in doubt", err)
+		t.Fatalf("Commit with a broken marker: got error %v, want ErrInDoubt", err)
 	}
 	if got := m.Revision(); got != before {
 		t.Errorf("readers see revision %s, want %s", got, before)
 	}
 	if _, err := m.Sync(t.Context()); err == nil {
-		t.Error("a state that lacks a commit counts as current")
+		t.Error("Sync succeeded although the state lacks a commit, want an error")
 	}
 	if err := m.WriteSnapshot(t.Context()); err == nil {
-		t.Error("a state that lacks a commit was written to a snapshot")
+		t.Error("WriteSnapshot succeeded although the state lacks a commit, want an error")
 	}
 
 	err := <-m.done
 	m.done <- err
 	if !errors.Is(err, raftstore.ErrDiskFailed) {
-		t.Errorf("run: %v", err)
+		t.Errorf("Run: got error %v, want ErrDiskFailed", err)
 	}
 }
 
@@ -66,6 +66,6 @@ func TestMarkerSlotsAlternateAcrossRestarts(t *testing.T) {
 
 	first, last := versions[0], versions[2]
 	if bytes.Equal(first[:slot], last[:slot]) || bytes.Equal(first[slot:], last[slot:]) {
-		t.Error("two consecutive marks were written to the same slot")
+		t.Error("two consecutive marks were written to the same slot, want them to alternate")
 	}
 }

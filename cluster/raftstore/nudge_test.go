@@ -55,6 +55,6 @@ func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
 
 	want := []sent{{5, 0, 5}, {5, 1, 5}, {6, 0, 6}, {6, 2, 8}, {8, 2, 9}, {10, 0, 10}, {10, 2, 4}}
 	if diff := cmp.Diff(want, w.got, cmp.AllowUnexported(sent{})); diff != "" {
-		t.Error(diff)
+		t.Errorf("requests differ (-want +got):\n%s", diff)
 	}
 }

@@ -99,7 +99,7 @@ func (c *consultation) back(cfg raftstore.Config, addr string) *member {
 func (c *consultation) reportDenials(m *member) {
 	c.t.Helper()
 	c.commit(txntest.Put("news", "for all"))
-	waittest.Eventually(c.t, "its log has grown since its start", func() bool { return m.Reached() > 0 })
+	waittest.Eventually(c.t, "the member's log has grown since it started", func() bool { return m.Reached() > 0 })
 	c.all(c.commit(txntest.Put("reached/"+m.cfg.NodeID, strconv.FormatUint(m.Reached(), 10))))
 }
 
@@ -114,7 +114,7 @@ func TestVoterWithLostLogDoesNotVote(t *testing.T) {
 			err := <-m.done
 			m.done <- nil
 			if !errors.Is(err, raftstore.ErrOutdated) {
-				c.t.Fatalf("run: %v", err)
+				c.t.Fatalf("Run with an outdated disk: got error %v, want ErrOutdated", err)
 			}
 			c.down(m)
 			return c.back(old, addr)
@@ -141,14 +141,14 @@ func TestVoterWithLostLogDoesNotVote(t *testing.T) {
 			behind := g.back(c.cfg, c.addr)
 			forgetful := putBack(g, old, b.addr)
 			waittest.Eventually(t, "it waits for a leader", forgetful.Waiting)
-			waittest.Eventually(t, "the other one stands for election, in vain",
+			waittest.Eventually(t, "the lagging member is a candidate that cannot win",
 				func() bool { return behind.State().Role == "candidate" })
 
 			g.back(a.cfg, a.addr)
 			g.all(g.commit(txntest.Put("after", "all")))
 			for _, m := range g.members {
 				if got := value(t, m, "denied/u001"); got != "blocked" {
-					t.Errorf("%s: %q", m.cfg.NodeID, got)
+					t.Errorf("value at %s = %q, want \"blocked\"", m.cfg.NodeID, got)
 				}
 			}
 		})
@@ -174,7 +174,7 @@ func TestNewRevisionsExceedLostRevisions(t *testing.T) {
 	g.back(oldB, b.addr)
 	g.back(oldC, c.addr)
 	if next := g.commit(txntest.Put("denied/u002", "blocked")); !lost.Before(next) {
-		t.Errorf("lost at %s, committed next at %s", lost.Exact(), next.Exact())
+		t.Errorf("lost revision = %s, next revision = %s; want the next one to be later", lost.Exact(), next.Exact())
 	}
 }
 
@@ -190,7 +190,7 @@ func TestRestartDoesNotChangeLeader(t *testing.T) {
 	g.back(b.cfg, b.addr)
 	g.all(txntest.Commit(t, a, txntest.Put("one", "restarted")))
 	if now := a.State(); now.Term != term || now.Role != "leader" {
-		t.Errorf("%s in term %d, was leader in term %d", now.Role, now.Term, term)
+		t.Errorf("the leader is now a %s in term %d, want it still the leader in term %d", now.Role, now.Term, term)
 	}
 }
 
@@ -280,6 +280,7 @@ func TestSingleMemberSkipsPeerCheck(t *testing.T) {
 	m.cfg.Bootstrap = false
 	g.members = []*member{g.start(m.cfg, m.addr)}
 	if next := g.commit(txntest.Put("k", "w")); next.Term < before.Term+1000 {
-		t.Errorf("terms %d and %d: a copy of the disk could have used the later one, too", before.Term, next.Term)
+		t.Errorf("term went from %d to %d, want a jump of at least 1000 so that a copy of the disk cannot have used the same term",
+			before.Term, next.Term)
 	}
 }

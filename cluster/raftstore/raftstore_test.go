@@ -42,7 +42,7 @@ func TestConformanceOfThree(t *testing.T) {
 			Store: groupStore{Reader: g.members[0], group: g},
 			Reopen: func(t *testing.T) store.Store {
 				if err := g.end(); err != nil {
-					t.Error(err)
+					t.Errorf("stopping the group failed: %v", err)
 				}
 				for i, m := range g.members {
 					g.members[i] = g.start(m.cfg, m.addr)

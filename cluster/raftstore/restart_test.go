@@ -90,16 +90,16 @@ func TestEveryCommitSurvivesKill9WithoutQuorum(t *testing.T) {
 		copies = append(copies, killed(t, m))
 	}
 	if err := g.end(); err != nil {
-		t.Error(err)
+		t.Errorf("stopping the group failed: %v", err)
 	}
 
 	for i, cfg := range copies {
 		alone := g.start(cfg, g.members[i].addr)
 		if got := dump(t, alone); got != want {
-			t.Errorf("%s alone after kill -9 serves\n%s\nwant\n%s", cfg.NodeID, got, want)
+			t.Errorf("state of %s, restarted alone after kill -9:\n%s\nwant\n%s", cfg.NodeID, got, want)
 		}
 		if _, err := alone.Commit(t.Context(), txntest.Put("k", "v")); !fault.Is(err, fault.Unavailable) {
-			t.Errorf("%s alone commits: %v, want unavailable", cfg.NodeID, err)
+			t.Errorf("Commit at %s without a quorum: got error %v, want Unavailable", cfg.NodeID, err)
 		}
 		alone.end(t)
 	}
@@ -114,10 +114,10 @@ func TestEveryCommitSurvivesKill9WithoutQuorum(t *testing.T) {
 	for _, m := range g.members {
 		txntest.Wait(t, m, rev)
 		if dump(t, m) != dump(t, leader) {
-			t.Errorf("%s differs from the leader after the restart", m.cfg.NodeID)
+			t.Errorf("the state of %s differs from the leader's after the restart", m.cfg.NodeID)
 		}
 		if servers, err := m.Servers(); err != nil || len(servers) != 3 {
-			t.Errorf("%s knows the members %v, %v", m.cfg.NodeID, servers, err)
+			t.Errorf("Servers() at %s = %v, %v; want 3 members", m.cfg.NodeID, servers, err)
 		}
 	}
 }
@@ -133,7 +133,7 @@ func TestALongLogWithoutSnapshotReplays(t *testing.T) {
 		wg.Go(func() {
 			for i := range each {
 				if _, err := m.Commit(t.Context(), txntest.Put(fmt.Sprint("w/", w), fmt.Sprint(i))); err != nil {
-					t.Errorf("commit: %v", err)
+					t.Errorf("Commit failed: %v", err)
 					return
 				}
 			}
@@ -146,7 +146,7 @@ func TestALongLogWithoutSnapshotReplays(t *testing.T) {
 	m.end(t)
 	again := g.start(cfg, m.addr)
 	if got := dump(t, again); got != want {
-		t.Error("the state after a restart differs")
+		t.Error("the state after a restart differs from the state before")
 	}
 
 	g.members[0] = again
@@ -173,14 +173,14 @@ func TestASnapshotAndTheLogAfterItRestoreTogether(t *testing.T) {
 	m = g.start(cfg, m.addr)
 	g.members[0] = m
 	if got := dump(t, m); got != want {
-		t.Error("the state after a restart differs")
+		t.Error("the state after a restart differs from the state before")
 	}
 
 	txntest.Commit(t, g.elect(g.members...), txntest.Put("k", "v"))
 	want = dump(t, m)
 	m.end(t)
 	if got := dump(t, g.start(cfg, m.addr)); got != want {
-		t.Error("the state after a second restart differs")
+		t.Error("the state after a second restart differs from the state before")
 	}
 }
 
@@ -189,7 +189,7 @@ func TestDirectoryIsLockedByOneProcess(t *testing.T) {
 	g := newGroup(t, 1, nil)
 	_, err := g.tryStart(g.members[0].cfg, "")
 	if !fault.Is(err, fault.Conflict) {
-		t.Errorf("a second store on the same directory: %v, want a conflict", err)
+		t.Errorf("opening a second store in the same directory: got error %v, want Conflict", err)
 	}
 }
 
@@ -212,10 +212,10 @@ func TestOnlyReadsWorkBeforeRun(t *testing.T) {
 	}
 
 	if got := value(t, s, "k"); got != "v" {
-		t.Errorf("k = %q", got)
+		t.Errorf("k before Run = %q, want \"v\"", got)
 	}
 	if _, err := s.Commit(t.Context(), txntest.Put("k", "w")); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("commit before run: %v", err)
+		t.Errorf("Commit before Run: got error %v, want Unavailable", err)
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -223,10 +223,10 @@ func TestOnlyReadsWorkBeforeRun(t *testing.T) {
 	ended := make(chan error, 1)
 	go func() { ended <- s.RunAsLeader(ctx, nil) }()
 	if err := s.Close(); err != nil {
-		t.Errorf("close: %v", err)
+		t.Errorf("Close before Run failed: %v", err)
 	}
 	if err := <-ended; !fault.Is(err, fault.Unavailable) {
-		t.Errorf("lead of a store that closed: %v", err)
+		t.Errorf("RunAsLeader on a closed store: got error %v, want Unavailable", err)
 	}
 }
 
@@ -275,7 +275,8 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 	}
 
 	if found := search(); len(found) > 0 || files < 5 {
-		t.Errorf("%d files searched, the canary is in %v", files, found)
+		t.Errorf("searched %d files and found the plain-text canary in %v, want at least 5 files and no match",
+			files, found)
 	}
 
 	// Check that the search does find a plain-text canary.
@@ -283,7 +284,7 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	if found := search(); len(found) != 1 {
-		t.Errorf("the search found %v", found)
+		t.Errorf("the search found the canary in %v, want exactly the planted file", found)
 	}
 }
 
@@ -341,9 +342,9 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 
 			m, err := g.tryStart(cfg, "")
 			if err == nil {
-				t.Fatalf("opened, and serves\n%s", dump(t, m))
+				t.Fatalf("Open accepted the modified files, want an error; state:\n%s", dump(t, m))
 			}
-			t.Log(err)
+			t.Logf("Open failed as expected: %v", err)
 		})
 	}
 
@@ -374,7 +375,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 			t.Fatal(err)
 		}
 		if m, err := g.tryStart(cfg, ""); err == nil {
-			t.Fatalf("opened, and serves\n%s", dump(t, m))
+			t.Fatalf("Open accepted a log with swapped entries, want an error; state:\n%s", dump(t, m))
 		}
 	})
 
@@ -383,7 +384,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 		cfg := killed(t, &member{cfg: original})
 		cfg.Seal = newSeal()
 		if _, err := g.tryStart(cfg, ""); err == nil {
-			t.Error("opened under another seal")
+			t.Error("Open succeeded with another seal, want an error")
 		}
 	})
 
@@ -392,7 +393,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 		cfg := killed(t, &member{cfg: original})
 		cfg.NodeID = "node-9"
 		if _, err := g.tryStart(cfg, ""); err == nil {
-			t.Error("opened as another node")
+			t.Error("Open succeeded with another node ID, want an error")
 		}
 	})
 }
@@ -406,7 +407,7 @@ func TestLogCorruptionNeverAltersState(t *testing.T) {
 
 	paths, err := filepath.Glob(filepath.Join(original.Dir, "wal", "*.wal"))
 	if err != nil || len(paths) != 1 {
-		t.Fatalf("log segments: %v, %v", paths, err)
+		t.Fatalf("log segments = %v, error %v; want exactly one", paths, err)
 	}
 	content, err := os.ReadFile(paths[0])
 	if err != nil {
@@ -435,12 +436,12 @@ func TestLogCorruptionNeverAltersState(t *testing.T) {
 			continue
 		}
 		if got := dump(t, m); got != want {
-			t.Errorf("byte %d of %d changed: it opened, and serves\n%s", at, end, got)
+			t.Errorf("with byte %d of %d changed, Open succeeded with a different state:\n%s", at, end, got)
 		}
 		m.end(t)
 	}
 
 	if refused == 0 {
-		t.Errorf("no changed byte of %d was refused", end)
+		t.Errorf("Open accepted every change in %d bytes of the log, want some refused", end)
 	}
 }

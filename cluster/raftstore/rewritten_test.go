@@ -62,12 +62,13 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 
 			shared, overwritten := leader.Overwritten(lost)
 			if overwritten != (tc.later >= tc.lost) || overwritten && !shared.Same(before) {
-				t.Errorf("%s is overwritten: %v, after %s; the last shared is %s", lost, overwritten, shared, before)
+				t.Errorf("Overwritten(%s) = %v after %s; want true after %s if and only if the new log has reached it",
+					lost, overwritten, shared, before)
 			}
 			for _, at := range []store.Revision{before, {Epoch: lost.Epoch, Index: lost.Index},
 				{Epoch: lost.Epoch + 1, Term: lost.Term, Index: lost.Index}} {
 				if _, overwritten := leader.Overwritten(at); overwritten {
-					t.Errorf("%s counts as overwritten", at.Exact())
+					t.Errorf("Overwritten(%s) = true, want false", at.Exact())
 				}
 			}
 
@@ -82,18 +83,18 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 			err := <-back.done
 			back.done <- nil
 			if !errors.Is(err, raftstore.ErrRewritten) {
-				t.Fatalf("run of the member that has the lost commits: %v", err)
+				t.Fatalf("Run of the member with the lost commits: got error %v, want ErrRewritten", err)
 			}
 
 			back = g.start(ahead, a.addr)
 			txntest.Wait(t, back, txntest.Commit(t, leader, txntest.Put("after", "all")))
 			if got, want := dump(t, back), dump(t, leader); got != want {
-				t.Errorf("it holds\n%s\nwant\n%s", got, want)
+				t.Errorf("state of the reset member:\n%s\nwant\n%s", got, want)
 			}
 
 			aside, err := raftstore.Lost(ahead.Dir)
 			if err != nil || len(aside) != 1 {
-				t.Fatalf("set aside: %v, %v", aside, err)
+				t.Fatalf("directories set aside = %v, error %v; want one", aside, err)
 			}
 
 			ahead.Dir, ahead.Transport = aside[0], nobody(t, g)
@@ -103,7 +104,7 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 			}
 			defer kept.Close()
 			if e, err := kept.Get(t.Context(), fmt.Sprint("lost/", tc.lost-1)); err != nil || e.Revision != lost {
-				t.Errorf("what was set aside lacks the lost commits: %v, %v", e, err)
+				t.Errorf("Get in the directory that was set aside = %v, %v; want the last lost commit", e, err)
 			}
 		})
 	}

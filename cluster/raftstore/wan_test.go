@@ -43,7 +43,7 @@ func startWAN(t *testing.T, roundTrip time.Duration, configs ...raftstore.Config
 	}
 
 	leader := w.members[0]
-	waittest.Eventually(t, "a leader", func() bool { return leader.State().Role == "leader" })
+	waittest.Eventually(t, "the first member is the leader", func() bool { return leader.State().Role == "leader" })
 	for _, m := range w.members[1:] {
 		// Promote a member only once it has caught up, as the mesh does.
 		if err := leader.AddNonvoter(t.Context(), m.cfg.NodeID, m.addr); err != nil {
@@ -194,7 +194,7 @@ func TestLeaderSurvivesDelays(t *testing.T) {
 							got.Term, term)
 					}
 					if got := follower.State().Role; got != "follower" {
-						t.Fatalf("round %d: the follower is a %s", round, got)
+						t.Fatalf("round %d: the follower's role = %s, want follower", round, got)
 					}
 				}
 			})
@@ -265,14 +265,14 @@ func TestTransfersToAnAbsentMemberDoNotBlockCommits(t *testing.T) {
 
 		for range 3 { // a client retries
 			if err := leader.TransferLeadershipTo(t.Context(), absent.cfg.NodeID, absent.addr); err == nil {
-				t.Fatal("the transfer to a stopped member succeeded")
+				t.Fatal("the transfer to a stopped member succeeded, want an error")
 			}
 			advance(time.Second)
 		}
 
 		txntest.Commit(t, leader, txntest.Put("k", "accepted"))
 		if err := leader.TransferLeadership(t.Context()); err != nil {
-			t.Errorf("transfer to any voter: %v", err)
+			t.Errorf("TransferLeadership to any voter failed: %v", err)
 		}
 	})
 }

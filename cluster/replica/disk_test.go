@@ -49,7 +49,7 @@ func offline(t *testing.T, cfg replica.Config) (state string, revision store.Rev
 
 	if r.Revision().IsZero() {
 		if _, err := r.Get(t.Context(), "k"); !fault.Is(err, fault.Unavailable) {
-			t.Errorf("get without a state: %v", err)
+			t.Errorf("Get without a state: got error %v, want Unavailable", err)
 		}
 		return "", store.Revision{}
 	}
@@ -83,17 +83,17 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 		}
 		files++
 		if info, err := d.Info(); err != nil || info.Mode().Perm() != 0o600 {
-			t.Errorf("%s: mode %v (%v)", path, info.Mode(), err)
+			t.Errorf("mode of %s = %v, error %v; want 0600", path, info.Mode(), err)
 		}
 		content, err := os.ReadFile(path)
 		if bytes.Contains(content, []byte(canary)) {
-			t.Errorf("%s shows what it holds", path)
+			t.Errorf("%s contains the canary in plain text, want it encrypted", path)
 		}
 		return err
 	})
 
 	if err != nil || files < 2 {
-		t.Errorf("%d files, %v", files, err)
+		t.Errorf("checked %d files with error %v, want at least 2 and no error", files, err)
 	}
 }
 
@@ -119,14 +119,14 @@ func TestTornTailIsDiscarded(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got, _ := offline(t, cfg); got != states[len(states)-2] {
-				t.Errorf("%s at %d of %d: state %s, want %s", name, cut, len(whole), got, states[len(states)-2])
+				t.Errorf("tail %s at byte %d of %d: state = %s, want %s", name, cut, len(whole), got, states[len(states)-2])
 			}
 		}
 	}
 
 	// The repaired file must open again with the same state.
 	if got, _ := offline(t, cfg); got != states[len(states)-2] {
-		t.Errorf("opened again: %s", got)
+		t.Errorf("state after reopening = %s, want the state before the last write", got)
 	}
 }
 
@@ -156,10 +156,10 @@ func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 			}
 
 			if got, rev := offline(t, cfg); got != "" || !rev.IsZero() {
-				t.Errorf("served %s at %v", got, rev)
+				t.Errorf("the corrupt file was served as %s at revision %v, want no state", got, rev)
 			}
 			if _, err := os.Stat(file(cfg) + ".damaged"); err != nil {
-				t.Error(err)
+				t.Errorf("the corrupt file was not set aside: %v", err)
 			}
 
 			s := newStore(t)
@@ -171,7 +171,7 @@ func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 			want := dump(t, r)
 			stop()
 			if got, _ := offline(t, cfg); got != want {
-				t.Errorf("persisted anew: %s, want %s", got, want)
+				t.Errorf("persisted state after the refetch = %s, want %s", got, want)
 			}
 		})
 	}
@@ -188,12 +188,12 @@ func TestForeignFileIsRejectedAndKept(t *testing.T) {
 		change(&cfg)
 		if _, err := replica.Open(cfg); err == nil ||
 			!strings.Contains(err.Error(), "belongs to another mesh, node or seal") {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Open returned %v, want \"belongs to another mesh, node or seal\"", name, err)
 		}
 	}
 
 	if got, _ := offline(t, original); got != states[len(states)-1] {
-		t.Errorf("its owner finds %s", got)
+		t.Errorf("state with the original configuration = %s, want it unchanged", got)
 	}
 }
 
@@ -206,7 +206,7 @@ func TestDirectoryIsLockedByOneProcess(t *testing.T) {
 	}
 	defer r.Close()
 	if _, err := replica.Open(cfg); !fault.Is(err, fault.Conflict) {
-		t.Errorf("opened twice: %v", err)
+		t.Errorf("second Open: got error %v, want Conflict", err)
 	}
 }
 
@@ -225,7 +225,8 @@ func TestTheFileIsCompacted(t *testing.T) {
 
 	info, err := os.Stat(file(cfg))
 	if err != nil || info.Size() > 2*cfg.CompactBytes {
-		t.Errorf("%d bytes (%v) after 400 KiB of changes to one key", info.Size(), err)
+		t.Errorf("file size = %d bytes (error %v) after 400 KiB of changes to one key, want at most twice CompactBytes",
+			info.Size(), err)
 	}
 	if got, _ := offline(t, cfg); got != want {
 		t.Error("the state differs after compaction and restart")
@@ -250,12 +251,12 @@ func TestStateIsServedFromMemoryIfDiskFails(t *testing.T) {
 	if err := os.Remove(blocked); err != nil {
 		t.Fatal(err)
 	}
-	waittest.Eventually(t, "the file", func() bool { _, err := os.Stat(file(cfg)); return err == nil })
+	waittest.Eventually(t, "the state file is written", func() bool { _, err := os.Stat(file(cfg)); return err == nil })
 
 	want := dump(t, r)
 	stop()
 	if got, _ := offline(t, cfg); got != want {
-		t.Errorf("persisted %s, want %s", got, want)
+		t.Errorf("persisted state = %s, want %s", got, want)
 	}
 }
 
@@ -265,7 +266,7 @@ const childEnv = "IAPMESH_TEST_REPLICA"
 func TestChild(t *testing.T) {
 	dir, addr, ok := strings.Cut(os.Getenv(childEnv), "|")
 	if !ok {
-		t.Skip("runs as a child of TestKilledInTheMiddleOfWrites only")
+		t.Skip("runs only as a child process of TestServedStateSurvivesKillDuringWrites")
 	}
 	cfg := config(dir, dial(t, &source{addr: addr}))
 	cfg.CompactBytes = 20 << 10
@@ -320,7 +321,7 @@ func TestKilledInTheMiddleOfWrites(t *testing.T) {
 				}
 				killed = true
 			case <-read:
-				t.Fatalf("round %d: the child ended by itself, and had served %v", round, said)
+				t.Fatalf("round %d: the child exited before it was killed, after serving revision %v", round, said)
 			default:
 			}
 		}
@@ -329,7 +330,7 @@ func TestKilledInTheMiddleOfWrites(t *testing.T) {
 		_ = child.Wait()
 		got, rev := offline(t, cfg)
 		if rev.Before(said) || got != states[rev] {
-			t.Fatalf("round %d: after kill -9 the state at %v is %.200s, want that of the source; it had served %v",
+			t.Fatalf("round %d: state at %v after kill -9 = %.200s, want the source's state at a revision of at least %v",
 				round, rev, got, said)
 		}
 	}

@@ -41,10 +41,11 @@ func TestRevokedNodeReceivesOnlyItsRevocation(t *testing.T) {
 	txntest.Commit(t, s, txntest.Put("after", "1"))
 
 	txntest.Wait(t, r, told)
-	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
+	waittest.Eventually(t, "the replica has been disconnected and has retried", func() bool { return src.streams.Load() > 2 })
 	if got := dump(t, r); r.Revision() != told || !strings.Contains(got, "revoked") ||
 		!strings.Contains(got, "before") || strings.Contains(got, "secret/x") || strings.Contains(got, "after") {
-		t.Errorf("it holds %s at %v, want all but secrets until %v", got, r.Revision(), told)
+		t.Errorf("replica has %s at revision %v, want everything except secrets, up to revision %v",
+			got, r.Revision(), told)
 	}
 }
 
@@ -117,7 +118,7 @@ func TestChangesReceivedBeforeStreamEndAreApplied(t *testing.T) {
 		r, stop := open(t, cfg)
 		<-left
 		if got := r.Revision(); got != at(4) {
-			t.Fatalf("it has %v, and was sent %v", got, at(4))
+			t.Fatalf("replica revision = %v, want %v, the last one sent", got, at(4))
 		}
 		stop()
 	}

@@ -63,7 +63,7 @@ func TestSecretIsVisibleOnlyDuringGroupMembership(t *testing.T) {
 			t.Fatal(err)
 		}
 		if string(e.Value) != want {
-			t.Fatalf("the secret is %q, want %q", e.Value, want)
+			t.Fatalf("secret = %q, want %q", e.Value, want)
 		}
 	}
 
@@ -92,7 +92,7 @@ func TestSecretIsVisibleOnlyDuringGroupMembership(t *testing.T) {
 		run(t, r.Run)
 		txntest.Wait(t, r, rev)
 		if got := dump(t, r); strings.Contains(got, "secret") || !strings.Contains(got, "route=3") {
-			t.Errorf("state after membership ended: %s", got)
+			t.Errorf("state after the membership ended = %s, want route=3 and no secret", got)
 		}
 	}
 }
@@ -121,7 +121,7 @@ func TestChangedScopeResetsAtSameRevision(t *testing.T) {
 			t.Fatal(err)
 		}
 		if !c.Reset || c.Revision != rev {
-			t.Fatalf("change %+v, want resets at %v", c, rev)
+			t.Fatalf("change = %+v, want a reset at %v", c, rev)
 		}
 		seen = append(seen, render(c.Entries))
 		if len(seen) == 2 {
@@ -132,7 +132,7 @@ func TestChangedScopeResetsAtSameRevision(t *testing.T) {
 	}
 
 	if strings.Contains(seen[0], "secret") || !strings.Contains(seen[1], "secret") {
-		t.Errorf("resets: %q", seen)
+		t.Errorf("resets = %q, want the secret only in the second", seen)
 	}
 }
 
@@ -168,7 +168,7 @@ func TestResumedStreamDoesNotResendState(t *testing.T) {
 	r, _ = open(t, cfg)
 	txntest.Wait(t, r, rev)
 	if n := bytes.Load(); n == 0 || n > 1<<10 {
-		t.Errorf("%d bytes of entries were sent to a follower that lacked one", n)
+		t.Errorf("sent %d bytes of entries to a follower that lacked one small entry, want between 1 and 1024", n)
 	}
 }
 
@@ -195,7 +195,7 @@ func TestLargeStateIsSentInChunks(t *testing.T) {
 	r, _ := open(t, config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s}))))
 	for c, err := range r.Watch(t.Context(), store.Revision{}) {
 		if err != nil || len(c.Entries) != 12 || c.Revision != rev {
-			t.Fatalf("the first state: %d entries at %v (%v), want 12 at %v", len(c.Entries), c.Revision, err, rev)
+			t.Fatalf("first change has %d entries at %v (error %v), want 12 at %v", len(c.Entries), c.Revision, err, rev)
 		}
 		break
 	}
@@ -247,7 +247,7 @@ func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 		read()
 	}
 	if got, want := render(f.Entries()), dump(t, quick); got != want || resets < 2 {
-		t.Errorf("after %d resets the slow follower differs from the quick one", resets)
+		t.Errorf("the slow follower saw %d resets, want at least 2 and the same state as the fast follower", resets)
 	}
 }
 
@@ -260,7 +260,7 @@ func TestFollowerFailsOverToAnotherSource(t *testing.T) {
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "1")))
 
 	if first.streams.Load() != 1 || second.streams.Load() != 0 {
-		t.Fatalf("streams: %d and %d, want the first source only", first.streams.Load(), second.streams.Load())
+		t.Fatalf("streams at the two sources = %d and %d, want 1 and 0", first.streams.Load(), second.streams.Load())
 	}
 
 	first.server.Stop()
@@ -268,7 +268,7 @@ func TestFollowerFailsOverToAnotherSource(t *testing.T) {
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "2")))
 	t.Logf("followed the second source after %v", time.Since(start))
 	if second.streams.Load() == 0 {
-		t.Error("no stream from the second source")
+		t.Error("the second source served no stream, want the follower to fail over to it")
 	}
 }
 
@@ -291,13 +291,13 @@ func TestFollowerLeavesUnresponsiveSource(t *testing.T) {
 	cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
 
 	r, stop := open(t, cfg)
-	waittest.Eventually(t, "a stream from the silent source", func() bool { return mute.streams.Load() > 0 })
+	waittest.Eventually(t, "the silent source has accepted a stream", func() bool { return mute.streams.Load() > 0 })
 	rotation.add(t, serve(t, replica.ServerConfig{Reader: s}))
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "1")))
 	stop()
 
 	if !strings.Contains(log.String(), "sent nothing for 1s") {
-		t.Errorf("log: %s", log.String())
+		t.Errorf("log = %s, want it to contain \"sent nothing for 1s\"", log.String())
 	}
 }
 
@@ -337,13 +337,13 @@ func TestStateNeverRollsBack(t *testing.T) {
 	rotation.add(t, bad)
 	rotation.add(t, pushy)
 	good.server.Stop()
-	waittest.Eventually(t, "both stale sources were asked, and left", func() bool {
+	waittest.Eventually(t, "the replica has tried and left both stale sources", func() bool {
 		return bad.streams.Load() > 1 && pushy.streams.Load() > 1
 	})
 
 	e, err := r.Get(t.Context(), "k")
 	if err != nil || string(e.Value) != "new" || r.Revision() != rev {
-		t.Errorf("k = %q at %v (%v), want it new at %v", e.Value, r.Revision(), err, rev)
+		t.Errorf("k = %q at revision %v (error %v), want \"new\" at %v", e.Value, r.Revision(), err, rev)
 	}
 }
 
@@ -361,13 +361,13 @@ func TestAnotherMeshIsRefused(t *testing.T) {
 		_, err = stream.Recv()
 	}
 	if err := fault.FromStatus(err); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), "mesh-2") {
-		t.Errorf("following another mesh: %v", err)
+		t.Errorf("Follow at another mesh: got error %v, want Invalid that names mesh-2", err)
 	}
 
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
-	waittest.Eventually(t, "it was asked", func() bool { return src.streams.Load() > 2 })
+	waittest.Eventually(t, "the replica has tried the source several times", func() bool { return src.streams.Load() > 2 })
 	if !r.Revision().IsZero() {
-		t.Errorf("a state of another mesh was taken: %v", r.Revision())
+		t.Errorf("replica revision = %v, want no state from another mesh", r.Revision())
 	}
 }
 
@@ -388,9 +388,9 @@ func TestARefusedNodeIsCutOff(t *testing.T) {
 
 	refused.Store(true)
 	txntest.Commit(t, s, txntest.Put("k", "2"))
-	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
+	waittest.Eventually(t, "the replica has been disconnected and has retried", func() bool { return src.streams.Load() > 2 })
 	if r.Revision() != rev {
-		t.Errorf("a revoked node has %v, want no more than %v", r.Revision(), rev)
+		t.Errorf("revision of the revoked node = %v, want it to stay at %v", r.Revision(), rev)
 	}
 }
 
@@ -414,9 +414,9 @@ func TestForgottenNodeGetsNoReset(t *testing.T) {
 		}})
 
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
-	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
+	waittest.Eventually(t, "the replica has been disconnected and has retried", func() bool { return src.streams.Load() > 2 })
 	if !r.Revision().IsZero() {
-		t.Errorf("a forgotten node received the state at %v", r.Revision())
+		t.Errorf("a node without a record received the state at %v, want none", r.Revision())
 	}
 }
 
@@ -448,7 +448,7 @@ func TestPongsReportAgeAndLeader(t *testing.T) {
 	}
 
 	r, _ := open(t, cfg)
-	waittest.Eventually(t, "a leader", func() bool {
+	waittest.Eventually(t, "the replica knows the leader", func() bool {
 		id, addr := r.Leader()
 		return id == "control-1" &&
 			addr == "192.0.2.1:7443"
@@ -456,16 +456,16 @@ func TestPongsReportAgeAndLeader(t *testing.T) {
 
 	mu.Lock()
 	if len(pongs) > 0 {
-		t.Errorf("an answer without an age was passed on: %+v", pongs)
+		t.Errorf("OnPong was called for pongs without an age: %+v, want no calls", pongs)
 	}
 	mu.Unlock()
 
 	known.Store(true)
-	waittest.Eventually(t, "an answer", func() bool { mu.Lock(); defer mu.Unlock(); return len(pongs) > 0 })
+	waittest.Eventually(t, "OnPong has been called", func() bool { mu.Lock(); defer mu.Unlock(); return len(pongs) > 0 })
 	mu.Lock()
 	defer mu.Unlock()
 	if want := (pong{now, rev, 1501 * time.Millisecond}); pongs[0] != want {
-		t.Errorf("answer %+v, want %+v: an age is rounded up", pongs[0], want)
+		t.Errorf("pong = %+v, want %+v with the age rounded up", pongs[0], want)
 	}
 }
 
@@ -496,6 +496,6 @@ func TestNewStreamClosesOldStream(t *testing.T) {
 	}
 
 	if !fault.Is(fault.FromStatus(err), fault.Unavailable) || errors.Is(err, context.Canceled) {
-		t.Errorf("the first stream ended with %v", err)
+		t.Errorf("the first stream ended with error %v, want Unavailable", err)
 	}
 }

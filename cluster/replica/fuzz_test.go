@@ -50,7 +50,8 @@ func FuzzFile(f *testing.F) {
 		changes, end, err := replica.LoadRecords(damaged)
 		check(t, changes, err)
 		if err == nil && end > int64(len(damaged)) || len(changes) > 4 {
-			t.Errorf("%d changes, to byte %d of %d", len(changes), end, len(damaged))
+			t.Errorf("loaded %d changes up to byte %d of %d, want at most 4 and an end within the file",
+				len(changes), end, len(damaged))
 		}
 	})
 }
@@ -59,7 +60,7 @@ func FuzzFile(f *testing.F) {
 func check(t *testing.T, changes []store.Change, err error) {
 	t.Helper()
 	if err == nil && (len(changes) == 0 || changes[0].Revision.IsZero()) {
-		t.Errorf("a file without a state was read without an error: %+v", changes)
+		t.Errorf("LoadRecords returned %+v without an error, want an error for a file without a state", changes)
 	}
 }
 
@@ -96,12 +97,13 @@ func FuzzMessages(f *testing.F) {
 			after := follower.Revision()
 			if after.Before(before) || err != nil && (after != before || !slices.EqualFunc(entries, follower.Entries(),
 				func(a, b store.Entry) bool { return a.Key == b.Key && a.Revision == b.Revision })) {
-				t.Fatalf("from %v to %v (%v)", before, after, err)
+				t.Fatalf("revision went from %v to %v with error %v, want no rollback and no change after an error",
+					before, after, err)
 			}
 
 			for i, e := range follower.Entries() {
 				if e.Key == "" || e.Deleted || after.Before(e.Revision) || i > 0 && follower.Entries()[i-1].Key >= e.Key {
-					t.Fatalf("entry %+v in the state at %v", e, after)
+					t.Fatalf("invalid or unordered entry %+v in the state at %v", e, after)
 				}
 			}
 			if err != nil {

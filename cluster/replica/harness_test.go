@@ -79,7 +79,7 @@ func newStore(t testing.TB) *raftstore.Store {
 	}
 
 	run(t, s.Run)
-	waittest.Eventually(t, "a leader", func() bool { return s.QuorumRound(t.Context()) == nil })
+	waittest.Eventually(t, "the store has a leader", func() bool { return s.QuorumRound(t.Context()) == nil })
 	return s
 }
 
@@ -91,7 +91,7 @@ func run(t testing.TB, f func(context.Context) error) (stop func()) {
 	stop = sync.OnceFunc(func() {
 		cancel()
 		if err := <-done; err != nil {
-			t.Errorf("run: %v", err)
+			t.Errorf("Run returned an unexpected error: %v", err)
 		}
 	})
 	t.Cleanup(stop)
@@ -221,7 +221,7 @@ func dump(t testing.TB, r store.Reader) string {
 	t.Helper()
 	entries, _, err := r.List(t.Context(), "")
 	if err != nil {
-		t.Fatalf("list: %v", err)
+		t.Fatalf("List failed: %v", err)
 	}
 	return render(entries)
 }

@@ -194,7 +194,7 @@ func TestCommitIsTrimmedOnceForAllFollowers(t *testing.T) {
 		f := startFleet(t, largeFleet)
 		f.commit("a", "b")
 		if got := f.trims.Load(); got != 2 {
-			t.Errorf("two entries were trimmed %d times", got)
+			t.Errorf("Trim was called %d times for two entries, want 2 regardless of the number of followers", got)
 		}
 	})
 }

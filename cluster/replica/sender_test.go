@@ -42,7 +42,7 @@ func TestCommitsWaitAtAFullTurnstileButPongsDoNot(t *testing.T) {
 		<-turns
 		synctest.Wait()
 		if len(commits) != 1 {
-			t.Error("the commit was not sent when the turnstile had room")
+			t.Error("the commit was not sent although the turnstile had room, want it sent")
 		}
 	})
 }
@@ -60,7 +60,7 @@ func TestStalledFollowerDoesNotOccupyTheTurnstile(t *testing.T) {
 		synctest.Wait()
 
 		if len(commits) != 1 {
-			t.Error("a follower that does not read delayed another follower")
+			t.Error("the healthy follower got no commit, want it not to be delayed by a follower that does not read")
 		}
 		<-unread
 	})

@@ -26,7 +26,7 @@ func TestChangeStaysIntactAfterHistoryEviction(t *testing.T) {
 		change, _, _ := m.resume(&cursor{at: at(oldest - 1)})
 		commit(oldest + 3)
 		if change == nil || change.Revision != at(oldest) || len(change.Entries) != 1 {
-			t.Fatalf("the change after %v is %+v", at(oldest-1), change)
+			t.Fatalf("change after %v = %+v, want the next revision with its one entry", at(oldest-1), change)
 		}
 	}
 }

@@ -66,7 +66,7 @@ func wantNext(t *testing.T, next func() string, want ...string) {
 	t.Helper()
 	for _, w := range want {
 		if got := next(); got != w {
-			t.Fatalf("change %q, want %q", got, w)
+			t.Fatalf("next change = %q, want %q", got, w)
 		}
 	}
 }
@@ -75,10 +75,10 @@ func TestNewMapHasNoState(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(store.Revision{}, 8)
 	if _, err := m.Get(t.Context(), "a"); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("get: %v", err)
+		t.Errorf("Get without a state: got error %v, want Unavailable", err)
 	}
 	if _, _, err := m.List(t.Context(), ""); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("list: %v", err)
+		t.Errorf("List without a state: got error %v, want Unavailable", err)
 	}
 
 	next := watch(t, m, store.Revision{})
@@ -137,10 +137,10 @@ func TestCloseEndsWatchesAndWaits(t *testing.T) {
 	m.Close()
 	wantNext(t, next, fault.Unavailable.String())
 	if err := <-waiting; !fault.Is(err, fault.Unavailable) {
-		t.Errorf("wait: %v", err)
+		t.Errorf("Wait after Close: got error %v, want Unavailable", err)
 	}
 	if e, err := m.Get(t.Context(), "a"); err != nil || e.Revision != at(2) {
-		t.Errorf("get: %+v, %v", e, err)
+		t.Errorf("Get after Close = %+v, %v; want the entry at revision 1.2", e, err)
 	}
 }
 
@@ -166,7 +166,7 @@ func TestWatchResumesOnlyWithinSameHistory(t *testing.T) {
 	} {
 		for c, err := range m.Watch(t.Context(), after) {
 			if err != nil || c.Reset != reset {
-				t.Errorf("after %s: reset %v, %v, want %v", after.Exact(), c.Reset, err, reset)
+				t.Errorf("watch after %s: Reset = %v, error %v; want Reset = %v", after.Exact(), c.Reset, err, reset)
 			}
 			break
 		}
@@ -192,7 +192,7 @@ func TestListIsInKeyOrderAndByPrefix(t *testing.T) {
 			got = append(got, e.Key)
 		}
 		if err != nil || revision != at(2) || fmt.Sprint(got) != want {
-			t.Errorf("list %q at %s: %v, want %s; %v", prefix, revision, got, want, err)
+			t.Errorf("List(%q) at %s = %v, want %s; error: %v", prefix, revision, got, want, err)
 		}
 	}
 }
@@ -220,7 +220,7 @@ func TestWatchStopsWhenContextIsDone(t *testing.T) {
 	cancel()
 	for c, err := range m.Watch(ctx, at(1)) {
 		if !errors.Is(err, context.Canceled) {
-			t.Errorf("it yields %+v, %v, want the context's error", c, err)
+			t.Errorf("Watch yielded %+v, %v; want context.Canceled", c, err)
 		}
 	}
 }

@@ -20,7 +20,7 @@ func testGuards(t *testing.T, h Harness) {
 	r2 := mustCommit(t, s.Commit, put("b", "1"))
 	mustWait(t, s, r2)
 	if got := get(t, s, "a").Revision; got != r1 {
-		t.Fatalf("a was written at %v, Get says %v", r1, got)
+		t.Fatalf("want a at revision %v, got %v", r1, got)
 	}
 
 	foreign := store.Revision{Epoch: r1.Epoch + 1, Index: r1.Index}
@@ -44,9 +44,9 @@ func testGuards(t *testing.T, h Harness) {
 		rev, err := s.Commit(testContext(t), txn)
 		switch {
 		case tc.holds && err != nil:
-			t.Errorf("%s: %v", tc.name, err)
+			t.Errorf("%s: Commit failed, want the guard to hold: %v", tc.name, err)
 		case !tc.holds && !fault.Is(err, fault.Conflict):
-			t.Errorf("%s: revision %v, error %v, want a conflict", tc.name, rev, err)
+			t.Errorf("%s: Commit = %v, %v; want Conflict", tc.name, rev, err)
 		}
 	}
 
@@ -59,7 +59,7 @@ func testGuards(t *testing.T, h Harness) {
 	again.Guards = []store.Guard{{Key: "a"}}
 	mustWait(t, s, mustCommit(t, s.Commit, again))
 	if got := string(get(t, s, "a").Value); got != "2" {
-		t.Errorf("a = %q after it was created again", got)
+		t.Errorf("a = %q after it was created again, want \"2\"", got)
 	}
 }
 
@@ -84,14 +84,14 @@ func testRefusedWritesNothing(t *testing.T, h Harness) {
 	}
 	got := render(entries)
 	if want := fmt.Sprintf("a=1@%v b=1@%v", r1, r1); got != want {
-		t.Errorf("state %q, want %q", got, want)
+		t.Errorf("state after the refused commit = %q, want %q", got, want)
 	}
 
 	// The refused commit must leave no trace, so the next change that a watch sees is the following commit.
 	w := follow(testContext(t), s, r1)
 	r3 := mustCommit(t, s.Commit, put("d", "3"))
 	if c := w.next(t); c.Reset || c.Revision != r3 || render(c.Entries) != fmt.Sprintf("d=3@%v", r3) {
-		t.Errorf("after a refused commit the next change is %+v", c)
+		t.Errorf("next change after a refused commit = %+v, want only the write of d", c)
 	}
 }
 
@@ -103,7 +103,7 @@ func testRacingIncrements(t *testing.T, h Harness) {
 		wg.Go(func() {
 			for i := range each {
 				if err := increment(ctx, h.Store, "counter", fmt.Sprintf("%d-%d", w, i)); err != nil {
-					t.Errorf("worker %d: %v", w, err)
+					t.Errorf("worker %d failed to increment: %v", w, err)
 					return
 				}
 			}
@@ -117,7 +117,7 @@ func testRacingIncrements(t *testing.T, h Harness) {
 	}
 	mustWait(t, h.Store, at)
 	if n := len(strings.Fields(string(get(t, h.Store, "counter").Value))); n != workers*each {
-		t.Errorf("%d increments survived of %d", n, workers*each)
+		t.Errorf("increments in the final value = %d, want %d", n, workers*each)
 	}
 }
 
@@ -171,7 +171,7 @@ func testRacingCreations(t *testing.T, h Harness) {
 					t.Errorf("wait: %v", err)
 				}
 			case !fault.Is(err, fault.Conflict):
-				t.Errorf("worker %d: %v", w, err)
+				t.Errorf("worker %d: Commit returned %v, want success or Conflict", w, err)
 			}
 		})
 	}
@@ -183,7 +183,8 @@ func testRacingCreations(t *testing.T, h Harness) {
 	}
 	if won.Load() != 1 || len(entries) != 1 || entries[0].Key != "winner/"+
 		string(get(t, h.Store, "only").Value) {
-		t.Errorf("%d creations won; winners in the state: %s", won.Load(), render(entries))
+		t.Errorf("%d creations succeeded and the state has the winners %s, want exactly one winner",
+			won.Load(), render(entries))
 	}
 }
 
@@ -215,14 +216,14 @@ func testHostileSizes(t *testing.T, h Harness) {
 	} {
 		_, err := h.Store.Commit(testContext(t), txn)
 		if !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v, want invalid", name, err)
+			t.Errorf("%s: got error %v, want Invalid", name, err)
 		}
 	}
 
 	mustWait(t, h.Store, mustCommit(t, h.Store.Commit, put("z", "still alive")))
 	entries, _, err := h.Store.List(testContext(t), "")
 	if err != nil || len(entries) != 1 {
-		t.Errorf("state after invalid commits: %s, %v", render(entries), err)
+		t.Errorf("state after the invalid commits = %s, error %v; want only the key z", render(entries), err)
 	}
 }
 
@@ -243,7 +244,7 @@ func testLargestCommit(t *testing.T, h Harness) {
 		t.Fatalf("list: %v", err)
 	}
 	if len(entries) != store.MaxOps {
-		t.Fatalf("%d entries of %d", len(entries), store.MaxOps)
+		t.Fatalf("List returned %d entries, want %d", len(entries), store.MaxOps)
 	}
 	for i, e := range entries {
 		if e.Revision != rev || e.Key != txn.Puts[i].Key || !bytes.Equal(e.Value, txn.Puts[i].Value) {
@@ -258,7 +259,7 @@ func testCallerKeepsBuffers(t *testing.T, h Harness) {
 	copy(value, "after!")
 	mustWait(t, h.Store, rev)
 	if got := string(get(t, h.Store, "k").Value); got != "before" {
-		t.Errorf("value %q: the engine kept the caller's buffer", got)
+		t.Errorf("value = %q, want \"before\": the engine must copy the caller's buffer", got)
 	}
 }
 
@@ -266,7 +267,7 @@ func testFinishedContext(t *testing.T, h Harness) {
 	ctx, cancel := context.WithCancel(testContext(t))
 	cancel()
 	if rev, err := h.Store.Commit(ctx, put("k", "v")); err == nil {
-		t.Fatalf("commit with a finished context: revision %v", rev)
+		t.Fatalf("Commit with a canceled context succeeded at revision %v, want an error", rev)
 	}
 
 	at, err := h.Store.Sync(testContext(t))
@@ -275,11 +276,11 @@ func testFinishedContext(t *testing.T, h Harness) {
 	}
 	mustWait(t, h.Store, at)
 	if e := get(t, h.Store, "k"); e.Key != "" {
-		t.Errorf("a commit whose context had ended before it began was applied")
+		t.Error("a commit with a canceled context was applied, want nothing written")
 	}
 
 	if _, err := h.Store.Sync(ctx); err == nil {
-		t.Error("sync with a finished context succeeded")
+		t.Error("Sync with a canceled context succeeded, want an error")
 	}
 }
 
@@ -315,7 +316,8 @@ func testSyncIsLinearizable(t *testing.T, h Harness) {
 				e, err := lookup(ctx, h.Store, "n")
 				got, _ := strconv.ParseInt("0"+string(e.Value), 10, 64)
 				if err != nil || got < want {
-					t.Errorf("read %d after sync %v, but %d had been acknowledged before it (%v)", got, at, want, err)
+					t.Errorf("read %d after Sync returned %v, want at least %d, which was acknowledged earlier (error: %v)",
+						got, at, want, err)
 					return
 				}
 			}
@@ -330,12 +332,12 @@ func testRevisionsGrowAcrossRestart(t *testing.T, h Harness) {
 	s := h.Reopen(t)
 	mustWait(t, s, before)
 	if e := get(t, s, "k"); e.Revision != before {
-		t.Errorf("k was written at %v, after a restart it says %v", before, e.Revision)
+		t.Errorf("want k at revision %v after a restart, got %v", before, e.Revision)
 	}
 
 	txn := put("k", "2")
 	txn.Guards = []store.Guard{{Key: "k", Revision: before}}
 	if after := mustCommit(t, s.Commit, txn); !before.Before(after) {
-		t.Errorf("revision %v after a restart, %v before it", after, before)
+		t.Errorf("revision after a restart = %v, want it later than %v", after, before)
 	}
 }

@@ -41,13 +41,13 @@ func (l *leaderRun) term(t *testing.T) store.Term {
 	select {
 	case term := <-l.terms:
 		if term == 0 {
-			t.Fatal("lead: the term is zero, which does not fence")
+			t.Fatal("RunAsLeader passed term 0, want a non-zero term that can fence commits")
 		}
 		return term
 	case err := <-l.done:
-		t.Fatalf("lead ended: %v", err)
+		t.Fatalf("RunAsLeader returned before it ran the leader function: %v", err)
 	case <-testContext(t).Done():
-		t.Fatal("lead: f was never run")
+		t.Fatal("timed out waiting until RunAsLeader runs the leader function")
 	}
 	return 0
 }
@@ -59,10 +59,10 @@ func (l *leaderRun) end(t *testing.T) {
 	select {
 	case err := <-l.done:
 		if !errors.Is(err, context.Canceled) {
-			t.Errorf("lead ended with %v, want the context's error", err)
+			t.Errorf("RunAsLeader returned %v, want context.Canceled", err)
 		}
 	case <-testContext(t).Done():
-		t.Fatal("lead did not end with its context")
+		t.Fatal("RunAsLeader did not return after its context was canceled")
 	}
 }
 
@@ -81,7 +81,7 @@ func testLeadCommits(t *testing.T, h Harness) {
 	}
 
 	if got := string(get(t, h.Store, "k").Value); got != "v" {
-		t.Errorf("k = %q", got)
+		t.Errorf("k = %q, want \"v\": fenced commits must not be applied", got)
 	}
 	l.end(t)
 }
@@ -114,7 +114,7 @@ func testOldTermIsFenced(t *testing.T, h Harness) {
 	l = lead(t, s)
 	term := l.term(t)
 	if term <= old {
-		t.Fatalf("term %d after %d: terms must grow", term, old)
+		t.Fatalf("term after a restart = %d, want it greater than %d", term, old)
 	}
 
 	stale := put("k", "stale")
@@ -126,7 +126,7 @@ func testOldTermIsFenced(t *testing.T, h Harness) {
 	fresh.Term = term
 	mustWait(t, s, mustCommit(t, s.Commit, fresh))
 	if got := string(get(t, s, "k").Value); got != "fresh" {
-		t.Errorf("k = %q", got)
+		t.Errorf("k = %q, want \"fresh\"", got)
 	}
 	l.end(t)
 }

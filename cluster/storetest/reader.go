@@ -18,7 +18,7 @@ func testGet(t *testing.T, h ReaderHarness) {
 	for key, want := range map[string]string{"a": "1", "empty": ""} {
 		e := get(t, h.Reader, key)
 		if e.Key != key || string(e.Value) != want || e.Revision != r1 || e.Deleted {
-			t.Errorf("get %q: %+v", key, e)
+			t.Errorf("Get(%q) = %+v, want the value %q at the commit's revision", key, e, want)
 		}
 	}
 
@@ -28,7 +28,7 @@ func testGet(t *testing.T, h ReaderHarness) {
 	_, err = h.Reader.Get(testContext(t), "a")
 	wantKind(t, "get of a deleted key", err, fault.NotFound)
 	if e := get(t, h.Reader, "empty"); string(e.Value) != "2" || e.Revision != r2 {
-		t.Errorf("overwritten entry: %+v, want revision %v", e, r2)
+		t.Errorf("overwritten entry = %+v, want value 2 at revision %v", e, r2)
 	}
 }
 
@@ -38,7 +38,7 @@ func testWait(t *testing.T, h ReaderHarness) {
 		mustWait(t, h.Reader, at)
 	}
 	if got := string(get(t, h.Reader, "k").Value); got != "v" {
-		t.Errorf("after wait k = %q", got)
+		t.Errorf("k after Wait = %q, want \"v\"", got)
 	}
 
 	ctx, cancel := context.WithCancel(testContext(t))
@@ -48,12 +48,12 @@ func testWait(t *testing.T, h ReaderHarness) {
 		go func() { failed <- h.Reader.Wait(ctx, future) }()
 		select {
 		case err := <-failed:
-			t.Fatalf("wait for %v returned %v", future, err)
+			t.Fatalf("Wait for the future revision %v returned %v, want it to block", future, err)
 		default:
 		}
 		defer func() {
 			if err := <-failed; !errors.Is(err, context.Canceled) {
-				t.Errorf("wait for %v ended with %v, want the context's error", future, err)
+				t.Errorf("Wait for %v returned %v, want context.Canceled", future, err)
 			}
 		}()
 	}
@@ -76,7 +76,7 @@ func testRestartKeepsState(t *testing.T, h ReaderHarness) {
 	mustWait(t, reader, rev)
 	after, at, err := reader.List(testContext(t), "")
 	if err != nil || render(after) != render(before) || at.Before(rev) {
-		t.Errorf("state after a restart %q at %v, before it %q at %v (%v)", render(after), at, render(before),
-			rev, err)
+		t.Errorf("state after a restart = %q at %v, want %q at %v or later (error: %v)",
+			render(after), at, render(before), rev, err)
 	}
 }

@@ -53,13 +53,13 @@ func testRecords(t *testing.T, h Harness) {
 
 	want := map[string]string{"a": "4", "c": "3"}
 	if diff := cmp.Diff(want, allRecords(t, records)); diff != "" {
-		t.Error(diff)
+		t.Errorf("records differ (-want +got):\n%s", diff)
 	}
 	if value, err := records.Record(ctx, "a"); err != nil || string(value) != "4" {
-		t.Errorf("record a is %q, %v", value, err)
+		t.Errorf("Record(a) = %q, %v; want \"4\"", value, err)
 	}
 	if _, err := records.Record(ctx, "b"); !fault.Is(err, fault.NotFound) {
-		t.Errorf("a deleted record: %v", err)
+		t.Errorf("Record of a deleted key: got error %v, want NotFound", err)
 	}
 
 	for name, tc := range map[string]struct {
@@ -71,7 +71,7 @@ func testRecords(t *testing.T, h Harness) {
 		"a guard":      {store.Txn{Term: term, Guards: []store.Guard{{Key: "a"}}}, fault.Invalid},
 	} {
 		if err := records.WriteRecords(ctx, tc.txn); !fault.Is(err, tc.want) {
-			t.Errorf("%s: %v, want %v", name, err, tc.want)
+			t.Errorf("WriteRecords with %s: got error %v, want %v", name, err, tc.want)
 		}
 	}
 
@@ -85,7 +85,7 @@ func testRecords(t *testing.T, h Harness) {
 
 	again := h.Reopen(t)
 	if diff := cmp.Diff(want, allRecords(t, recordsOf(t, again))); diff != "" {
-		t.Errorf("after a restart: %s", diff)
+		t.Errorf("records after a restart differ (-want +got):\n%s", diff)
 	}
 }
 
@@ -107,7 +107,7 @@ func testWatchRecords(t *testing.T, h Harness) {
 		_ = watcher.WatchRecords(ctx, func(keys []string) { changes <- keys })
 	}()
 	if keys, open := <-changes; keys != nil || !open {
-		t.Fatalf("the watch began with %q, or has ended", keys)
+		t.Fatalf("first notification = %q, want nil keys from a watch that is still running", keys)
 	}
 
 	for _, txn := range []store.Txn{
@@ -118,7 +118,7 @@ func testWatchRecords(t *testing.T, h Harness) {
 			t.Fatal(err)
 		}
 		if diff := cmp.Diff([]string{"a"}, <-changes); diff != "" {
-			t.Error(diff)
+			t.Errorf("changed keys differ (-want +got):\n%s", diff)
 		}
 	}
 }

@@ -57,9 +57,9 @@ func (w *watcher) next(t *testing.T) store.Change {
 	case c := <-w.changes:
 		return c
 	case err := <-w.failed:
-		t.Fatalf("watch ended: %v", err)
+		t.Fatalf("the watch ended before the next change: %v", err)
 	case <-testContext(t).Done():
-		t.Fatal("watch yielded nothing")
+		t.Fatal("timed out waiting until the watch yields a change")
 	}
 	return store.Change{}
 }
@@ -72,11 +72,11 @@ func (w *watcher) end(t *testing.T) error {
 		case <-w.changes:
 		case err, ok := <-w.failed:
 			if !ok {
-				t.Fatal("watch ended without an error")
+				t.Fatal("the watch ended without an error, want an error")
 			}
 			return err
 		case <-testContext(t).Done():
-			t.Fatal("watch did not end")
+			t.Fatal("timed out waiting until the watch ends")
 		}
 	}
 }

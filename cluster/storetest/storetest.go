@@ -125,7 +125,7 @@ func mustCommit(t *testing.T, commit committer, txn store.Txn) store.Revision {
 		t.Fatalf("commit: %v", err)
 	}
 	if rev.IsZero() {
-		t.Fatal("commit: the revision is zero")
+		t.Fatal("Commit returned the zero revision, want a real one")
 	}
 	return rev
 }

@@ -14,12 +14,12 @@ import (
 func testWatchFromNothing(t *testing.T, h ReaderHarness) {
 	w := follow(testContext(t), h.Reader, store.Revision{})
 	if c := w.next(t); !c.Reset || len(c.Entries) != 0 {
-		t.Fatalf("the first change of an empty state: %+v, want an empty reset", c)
+		t.Fatalf("first change of an empty state = %+v, want an empty reset", c)
 	}
 
 	r1 := mustCommit(t, h.Commit, put("b", "1", "a", "1"))
 	if c := w.next(t); c.Revision != r1 || c.Reset || render(c.Entries) != fmt.Sprintf("a=1@%v b=1@%v", r1, r1) {
-		t.Errorf("first commit: %+v", c)
+		t.Errorf("change of the first commit = %+v, want a and b written at its revision", c)
 	}
 
 	r2 := mustCommit(t, h.Commit, put("c", "2"))
@@ -27,7 +27,7 @@ func testWatchFromNothing(t *testing.T, h ReaderHarness) {
 	late := follow(testContext(t), h.Reader, store.Revision{})
 	if c := late.next(t); !c.Reset || c.Revision.Before(r2) ||
 		render(c.Entries) != fmt.Sprintf("a=1@%v b=1@%v c=2@%v", r1, r1, r2) {
-		t.Errorf("the first change of a state: %+v, want a reset at %v", c, r2)
+		t.Errorf("first change of a late watch = %+v, want a reset with all three keys at %v or later", c, r2)
 	}
 }
 
@@ -38,7 +38,7 @@ func testWatchShowsDeletions(t *testing.T, h ReaderHarness) {
 		Deletes: []string{"c", "a", "absent"}})
 	if c := w.next(t); c.Reset || c.Revision != r2 ||
 		render(c.Entries) != fmt.Sprintf("-a@%v b=2@%v -c@%v", r2, r2, r2) {
-		t.Errorf("change %+v, want a and c deleted, b written, and nothing of what was absent", c)
+		t.Errorf("change = %+v, want a and c deleted, b written, and no entry for the absent key", c)
 	}
 }
 
@@ -60,24 +60,25 @@ func testWatchesSeeWholeCommits(t *testing.T, h ReaderHarness) {
 					ask = nil // take only one value, and leave the rest for the other watchers
 				case c := <-w.changes:
 					if err := r.apply(c); err != nil {
-						t.Error(err)
+						t.Errorf("the watch yielded an invalid change: %v", err)
 						return
 					}
 					// Each commit writes the same number to x/a and x/b, so a partial commit would make them differ.
 					if a, b := r.state["x/a"], r.state["x/b"]; string(a.Value) != string(b.Value) ||
 						a.Revision != b.Revision {
-						t.Errorf("torn change %v: %s", c.Revision, render(c.Entries))
+						t.Errorf("change %v contains a partial commit: %s; want x/a and x/b to match",
+							c.Revision, render(c.Entries))
 						return
 					}
 				case err := <-w.failed:
-					t.Errorf("watch: %v", err)
+					t.Errorf("the watch failed: %v", err)
 					return
 				}
 			}
 
 			entries, at, err := h.Reader.List(ctx, "")
 			if diff := r.differs(entries); err != nil || at != r.at || diff != "" {
-				t.Errorf("watched to %v, listed at %v: %s %v", r.at, at, diff, err)
+				t.Errorf("the state replayed to %v differs from List at %v: %s (error: %v)", r.at, at, diff, err)
 			}
 		})
 	}
@@ -103,7 +104,7 @@ func testWatchesSeeWholeCommits(t *testing.T, h ReaderHarness) {
 
 func testForgotten(t *testing.T, h ReaderHarness) {
 	if h.Forget == nil {
-		t.Skip("this reader cannot be made to forget")
+		t.Skip("this harness cannot discard the reader's history")
 	}
 	old := mustCommit(t, h.Commit, put("k", "1"))
 	rev := mustCommit(t, h.Commit, put("k", "2"))
@@ -112,10 +113,10 @@ func testForgotten(t *testing.T, h ReaderHarness) {
 
 	var r replayed
 	if err := r.apply(follow(testContext(t), h.Reader, old).next(t)); err != nil {
-		t.Fatalf("watch after forgotten history: %v", err)
+		t.Fatalf("watch from a discarded revision did not start with a valid reset: %v", err)
 	}
 	if e := r.state["k"]; string(e.Value) != "2" || e.Revision != rev {
-		t.Errorf("k after the reset: %+v", e)
+		t.Errorf("k after the reset = %+v, want value 2 at revision %v", e, rev)
 	}
 }
 

@@ -15,7 +15,7 @@ func TestFileContentsAreRefusedWithoutBeingShown(t *testing.T) {
 
 		if got := out.String(); status != 2 || !strings.Contains(got, flag+": expected the path") ||
 			strings.Contains(got, "hunter2") {
-			t.Errorf("%s: status %d with %q, want a usage error without the contents", flag, status, got)
+			t.Errorf("%s: exit status %d with the output %q, want a usage error without the contents", flag, status, got)
 		}
 	}
 }

@@ -122,7 +122,7 @@ func TestCommandsAgreeWithProxies(t *testing.T) {
 		}
 
 		if t.Failed() {
-			t.Fatalf("the configuration:\n%s", yaml)
+			t.Fatalf("the checks failed with this configuration:\n%s", yaml)
 		}
 
 		for _, c := range callers { // wait for the audit records, which the next diff reads
@@ -136,7 +136,7 @@ func TestCommandsAgreeWithProxies(t *testing.T) {
 
 	for _, what := range []string{"200", "400", "401", "403", "gain", "loss", "explain same", "explain different"} {
 		if a.seen[what] == 0 {
-			t.Errorf("no case of %q: %v", what, a.seen)
+			t.Errorf("the random cases never covered %q, want at least one; counts: %v", what, a.seen)
 		}
 	}
 }
@@ -170,7 +170,7 @@ func (a *agreement) write(file, text string) {
 func (a *agreement) decode(into any, args ...string) {
 	a.t.Helper()
 	if out, _ := a.run(append(args, "-o", "json")...); json.Unmarshal([]byte(out), into) != nil {
-		a.t.Fatalf("%q prints %q", args, out)
+		a.t.Fatalf("command %q printed %q, want valid JSON", args, out)
 	}
 }
 
@@ -211,7 +211,7 @@ func (a *agreement) checkPolicyCommands(c *caller, p probe) {
 	out, _ := a.run(args...)
 	if err := json.Unmarshal([]byte(out), &why); (err != nil) != (p.status == http.StatusBadRequest) ||
 		why.Decision.Allow != p.allowed() {
-		a.t.Errorf("%s: %+v, but policy explain says %s", c.User, p, out)
+		a.t.Errorf("user %s: the proxy's response %+v disagrees with policy explain: %s", c.User, p, out)
 	}
 
 	tests := a.file + ".tests"
@@ -219,7 +219,7 @@ func (a *agreement) checkPolicyCommands(c *caller, p probe) {
 		"%s: 'https://billing%s', region: eu-west}}]", c.Subject, c.User,
 		map[bool]string{true: "allow", false: "deny"}[p.allowed()], who, p.method, p.path))
 	if out, status := a.run("policy", "test", "-f", a.file, "-t", tests); status != 0 {
-		a.t.Errorf("%s: %+v, but policy test says %s", c.User, p, out)
+		a.t.Errorf("user %s: the proxy's response %+v disagrees with policy test: %s", c.User, p, out)
 	}
 }
 
@@ -241,8 +241,8 @@ func (a *agreement) checkExplain(c *caller, then, now probe) {
 	// not have arrived yet.
 	want := map[bool]access.Result{true: access.Same, false: access.Different}[e.Allowed == now.allowed()]
 	if e.Again.Result != access.Same || e.Today.Result != want {
-		a.t.Errorf("%+v and now %d, but explain says: %s. %s %s", then, now.status, e.Headline, e.Again.Text,
-			e.Today.Text)
+		a.t.Errorf("request %+v now gets status %d, which disagrees with explain: %s. %s %s",
+			then, now.status, e.Headline, e.Again.Text, e.Today.Text)
 	}
 }
 
@@ -266,13 +266,14 @@ func (a *agreement) checkDiff(c *caller, before []probe, diff *access.Preview) {
 			} else if then.allowed() != now.allowed() && now.allowed() == (what == "gain") {
 				possible = true
 				if a.seen[what]++; !listed {
-					a.t.Errorf("%s: %+v and now %d, but diff lists no %s: %+v", c.User, then, now.status, what, diff)
+					a.t.Errorf("user %s: request %+v now gets status %d, but diff lists no %s: %+v",
+						c.User, then, now.status, what, diff)
 				}
 			}
 		}
 
 		if requests > 0 && !possible {
-			a.t.Errorf("%s: no request shows a %s, but diff says %+v", c.User, what, diff)
+			a.t.Errorf("user %s: no request shows a %s, but diff lists one: %+v", c.User, what, diff)
 		}
 	}
 }
@@ -289,11 +290,12 @@ func (a *agreement) checkAccessAndPortal(c *caller) {
 		row := list.Access[slices.IndexFunc(list.Access, func(a *iapmeshv1.Access) bool { return a.Route == route })]
 		if row.Now != p.allowed() || p.allowed() && row.Answer == iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO ||
 			!p.allowed() && row.Answer == iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES {
-			a.t.Errorf("%s: %+v, but access says %v", c.User, p, row)
+			a.t.Errorf("user %s: the proxy's response %+v disagrees with the access command: %v", c.User, p, row)
 		}
 		// A blocked user gets no portal.
 		if listed := strings.Contains(string(portal), "Title-of-"+route); listed != (p.allowed() && !c.blocked) {
-			a.t.Errorf("%s: %+v, but the portal lists it: %t", c.User, p, listed)
+			a.t.Errorf("user %s: the proxy's response %+v disagrees with the portal, where the route is listed = %t",
+				c.User, p, listed)
 		}
 	}
 }

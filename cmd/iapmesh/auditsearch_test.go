@@ -28,7 +28,7 @@ func TestKeySearchCoversEveryKeyOfAName(t *testing.T) {
 	mesh.RevokeKey(leaked, iapmeshv1.Cascade_CASCADE_KEEP)
 	mesh.RevokeKey(successor, iapmeshv1.Cascade_CASCADE_KEEP)
 	if err := mesh.TryJoin("intruder", "edge"); err == nil {
-		t.Fatal("a node joined with a revoked key")
+		t.Fatal("a node joined with a revoked key, want it refused")
 	}
 	line.eventually([]string{"1 join refused"}, "trace", "key", leaked)
 
@@ -43,7 +43,7 @@ func TestKeySearchCoversEveryKeyOfAName(t *testing.T) {
 
 	out := line.eventually([]string{reissued}, "query", "audit", "--key", reissued)
 	if strings.Contains(out, leaked) {
-		t.Errorf("a search by ID shows another key:\n%s", out)
+		t.Errorf("a search by key ID also shows another key of the same name, want only the reissued key:\n%s", out)
 	}
 
 	// A restore without a surviving control plane loses the keys that are newer than the snapshot. Only
@@ -55,7 +55,7 @@ func TestKeySearchCoversEveryKeyOfAName(t *testing.T) {
 	region.Start()
 	mesh.Confirm()
 	if kept := mesh.Keys("edge"); len(kept) > 0 {
-		t.Fatalf("the restored keyring has %v", kept)
+		t.Fatalf("keys named edge after the restore = %v, want none", kept)
 	}
 	line.eventually(want, "query", "audit", "--key", "edge")
 	line.eventually(want, "query", "audit", "edge")
@@ -78,7 +78,7 @@ func TestSearchForUserAndChanges(t *testing.T) {
 	line.eventually([]string{"action=key.issue", "action=key.rotate", "action=revoke.user"},
 		"query", "audit", "--kind", "change")
 	if out, _ := line.run("query", "audit", "--kind", "admin"); strings.Contains(out, "action=key.rotate") {
-		t.Errorf("--kind admin shows a rotation:\n%s", out)
+		t.Errorf("--kind admin shows a key rotation, want it omitted:\n%s", out)
 	}
 
 	line.eventuallyNotes(0, noWarning, "query", "audit", "--kind", "change", "--region", "eu-west")

@@ -34,14 +34,14 @@ func TestABlockFollowsTheAddress(t *testing.T) {
 	line.says(0, "the block on other/earlier also applies", "", "get", "revocations")
 	line.says(0, "has blocked", "", "access", ana, "--group", "dev/engineering")
 	if got := eu.TrySignIn(ana).Header.Get("X-Iapmesh-Response"); got != "blocked" {
-		t.Errorf("a sign-in with another id gets %q", got)
+		t.Errorf("sign-in with another ID and the blocked address: response = %q, want \"blocked\"", got)
 	}
 	page, err := mesh.Browser().SignIn(t.Context(), eu.Console("/keys"), ana, mesh.Password(ana))
 	if err != nil || page.StatusCode != http.StatusForbidden {
-		t.Errorf("a sign-in at the console: %v, %v", page, err)
+		t.Errorf("console sign-in with the blocked address = %v, %v; want status 403", page, err)
 	}
 
-	mesh.Eventually("the audit log has the address, for a restore", func() bool {
+	mesh.Eventually("the audit log has the blocked address, which a restore needs", func() bool {
 		for _, d := range mesh.AuditLog(time.Time{}) {
 			if strings.Contains(string(d.Addresses), ana) {
 				return true
@@ -52,13 +52,13 @@ func TestABlockFollowsTheAddress(t *testing.T) {
 
 	mesh.Restore(saved)
 	mesh.Confirm()
-	mesh.Eventually("the block holds after the restore",
+	mesh.Eventually("the block is in force after the restore",
 		func() bool { return eu.TrySignIn(ana).Header.Get("X-Iapmesh-Response") == "blocked" })
 
 	line.says(0, "blocked user", "", "revoke", "user", colleague.Subject, "--block", "--account-only", "--force")
 	for _, r := range mesh.Revocations() {
 		if r.Revocation.Value == colleague.Subject && len(r.Revocation.Addresses) > 0 {
-			t.Errorf("--account-only has blocked %v", r.Revocation.Addresses)
+			t.Errorf("--account-only blocked the addresses %v, want none", r.Revocation.Addresses)
 		}
 	}
 }
@@ -78,7 +78,7 @@ func TestASignedBlockEndsAllOfAnAddress(t *testing.T) {
 	line.says(4, "ana@example.com at dev", "", "revoke", "user", "dev/earlier", "--block", "--email", ana,
 		"--address", edge.API())
 	edge.Serves(session, http.StatusUnauthorized)
-	mesh.Eventually("the stream ends", func() bool {
+	mesh.Eventually("the user's event stream has ended", func() bool {
 		select {
 		case <-stream:
 			return true
@@ -89,6 +89,6 @@ func TestASignedBlockEndsAllOfAnAddress(t *testing.T) {
 
 	mesh.Heal(edge.Name)
 	line.eventually([]string{"with this address are exempt: " + session.Subject}, "get", "revocations")
-	mesh.Eventually("the denial is settled",
+	mesh.Eventually("the proxy no longer holds the denial",
 		func() bool { return strings.Contains(edge.Metrics(), "iapmesh_denials_held 0") })
 }

@@ -86,7 +86,8 @@ func TestAdviceOnLaggingNodesNeedsNoFullStatus(t *testing.T) {
 	leader := &busyLeader{}
 	status, output := leader.run(t, "revoke node n-2 --timeout 5m")
 	if status != 0 || leader.fullStatuses.Load() > 0 || !strings.Contains(output, ",n-1.example.com:7443") {
-		t.Errorf("status %d after %d full statuses, with:\n%s", status, leader.fullStatuses.Load(), output)
+		t.Errorf("exit status = %d after %d full status requests, want 0, none, and the lagging node's address; output:\n%s",
+			status, leader.fullStatuses.Load(), output)
 	}
 }
 
@@ -95,6 +96,6 @@ func TestCascadeOutlastsOneSlowLookup(t *testing.T) {
 	tier.Long(t)
 
 	if status, output := new(busyLeader).run(t, "revoke key fleet --cascade kill --timeout 10s"); status != 0 {
-		t.Errorf("status %d, with:\n%s", status, output)
+		t.Errorf("exit status = %d, want 0; output:\n%s", status, output)
 	}
 }

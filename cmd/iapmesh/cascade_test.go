@@ -33,7 +33,8 @@ func TestCascadeOutlastsTimeoutAndShowsProgress(t *testing.T) {
 	status := run(t.Context(), []string{"revoke", "key", "fleet", "--cascade", "kill", "--profile", line.profile,
 		"--timeout", "15s"}, strings.NewReader(""), &out, errs)
 	if status != 0 || stalled.Err() == nil || strings.Contains(errs.text.String(), "--cascade keep") {
-		t.Errorf("status %d, with:\n%s%s", status, &out, &errs.text)
+		t.Errorf("exit status = %d, want 0 with a progress report and no advice to use --cascade keep; output:\n%s%s",
+			status, &out, &errs.text)
 	}
 }
 

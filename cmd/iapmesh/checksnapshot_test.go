@@ -25,6 +25,6 @@ func TestCheckFailsForAnIntactSnapshotThatCannotBeRestored(t *testing.T) {
 	args := []string{"check", "--snapshot", file, "--profile", filepath.Join(dir, "none.json")}
 	status := run(t.Context(), args, strings.NewReader(""), &out, &out)
 	if status != 1 || !strings.Contains(out.String(), "cannot be restored") {
-		t.Errorf("exit status %d:\n%s", status, &out)
+		t.Errorf("exit status = %d, want 1 and \"cannot be restored\"; output:\n%s", status, &out)
 	}
 }

@@ -21,11 +21,11 @@ func TestTheAuditLogVerifiesAfterAWrongClock(t *testing.T) {
 	ana := s.home.SignIn("ana@example.com")
 
 	s.home.Jump(ahead)
-	s.awaitStatus("a warning of the jump", 0, func(warnings []*iapmeshv1.Warning) bool { return !isGreen(warnings) })
+	s.awaitStatus("the status warns of the clock jump", 0, func(warnings []*iapmeshv1.Warning) bool { return !isGreen(warnings) })
 	s.doctorSays(1, "the clock has jumped forward")
 	s.home.Stop() // restart, so that a run begins in the future
 	s.home.Start()
-	mesh.Eventually("that it answers", func() bool { return ana.Poll(s.home, nodetest.EchoHost, "/during") != 0 })
+	mesh.Eventually("the restarted node responds", func() bool { return ana.Poll(s.home, nodetest.EchoHost, "/during") != 0 })
 
 	s.home.Jump(-ahead)
 	s.home.Stop()
@@ -37,16 +37,16 @@ func TestTheAuditLogVerifiesAfterAWrongClock(t *testing.T) {
 	var out string
 	defer func() {
 		if t.Failed() {
-			t.Log(out)
+			t.Logf("last output of audit verify:\n%s", out)
 		}
 	}()
 
-	mesh.Eventually("that the audit log verifies", func() bool {
+	mesh.Eventually("the audit log verifies", func() bool {
 		var exit int
 		out, exit = s.run("audit", "verify", "--full")
 		return exit == 0
 	})
 	if !strings.Contains(out, "the node's clock") {
-		t.Error("it does not say that the clock was wrong")
+		t.Error("audit verify does not mention the node's clock, want it to report the wrong clock")
 	}
 }

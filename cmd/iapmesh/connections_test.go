@@ -53,7 +53,7 @@ func TestConnectionsBehindNAT(t *testing.T) {
 
 	line.eventually([]string{id, "ana@example.com", "tcp", server, "press", "plant-1"}, "get", "connections")
 	if out, _ := line.run("get", "connections", "--user", "ANA@example.com", "--route", "press", "-o", "name"); out != id+"\n" {
-		t.Errorf("with filters: %q", out)
+		t.Errorf("get connections with filters printed %q, want only the connection's ID", out)
 	}
 	line.says(0, "none", "", "get", "connections", "--route", "echo")
 
@@ -63,7 +63,7 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	}
 	out, _ := line.run("get", "connections", "--route", "press", "--user", "bob@example.com")
 	if out != "none\n" {
-		t.Errorf("filters without a slip: %q", out)
+		t.Errorf("get connections with valid filters that match nothing printed %q, want \"none\" without a hint", out)
 	}
 
 	line.says(0, "the range is empty", "", "audit", "query", "--since", "2026-12-29", "--until", "2026-12-29")
@@ -82,10 +82,10 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	select {
 	case err := <-ended:
 		if !strings.Contains(err.Error(), "ended by an administrator: the press is serviced") {
-			t.Errorf("the user reads: %v", err)
+			t.Errorf("the user's connection ended with %v, want the administrator's reason", err)
 		}
 	case <-time.After(nodetest.Patience):
-		t.Fatal("the connection is still open")
+		t.Fatal("the connection is still open after delete connection, want it closed")
 	}
 
 	line.says(1, "no connection "+id, "", "delete", "connection", id, "--reason", "again")
@@ -113,7 +113,7 @@ func TestConnectionsBehindNAT(t *testing.T) {
 		_, _, err = unused.Read(ctx)
 	}
 	if !strings.Contains(err.Error(), idle) {
-		t.Errorf("the idle user reads: %v", err)
+		t.Errorf("the idle connection ended with %v, want the idle timeout as the reason", err)
 	}
 	line.eventually([]string{"later, the connection was " + idle}, "query", "audit", "--request", id)
 	line.eventually([]string{"the connection was " + idle}, "explain", id)

@@ -31,14 +31,14 @@ func TestPrintedCommandReachesCutOffProxy(t *testing.T) {
 	cut.AdvertiseUnusedAddress()
 	cut.Start()
 	cut.AwaitReady()
-	mesh.Eventually("the record has the closed port", func() bool { return cut.Node().Addresses.Mesh != cut.API() })
+	mesh.Eventually("the node's record has the unreachable address", func() bool { return cut.Node().Addresses.Mesh != cut.API() })
 
 	ana, bob := mesh.In("eu-west").SignIn("ana@example.com"), mesh.In("eu-west").SignIn("bob@example.com")
 	cut.EventuallyServes(ana)
 	cut.EventuallyServes(bob)
 	line := newCommandLine(t, mesh)
 	if out, _ := line.run("revoke", "user", "dev/nobody", "--block", "--wait"); strings.Contains(out, "--address") {
-		t.Errorf("all nodes have the block:\n%s", out)
+		t.Errorf("the output suggests --address although all nodes have the block, want no such advice:\n%s", out)
 	}
 
 	mesh.Cut(cut.Name)
@@ -54,21 +54,23 @@ func TestPrintedCommandReachesCutOffProxy(t *testing.T) {
 	args := []string{"revoke", "user", ana.Subject, "--block", "--profile", line.profile, "--timeout", patience.String()}
 	status := run(t.Context(), append(args, "--wait", "--wait-timeout", "3s"), strings.NewReader(""), &out, &errs)
 	if status != 1 || strings.Count(errs.String(), " --address ") != 1 {
-		t.Errorf("with --wait, status %d:\n%s", status, errs.String())
+		t.Errorf("revoke with --wait: exit status = %d, want 1 and one --address remedy; stderr:\n%s",
+			status, errs.String())
 	}
 
 	printed := line.eventually([]string{"allow access: px07-1 (running, but cut off)"},
 		"revoke", "user", "ana@example.com", "--block")
 	command := regexp.MustCompile(`(?m)^  iapmesh (revoke .* --address .*)$`).FindStringSubmatch(printed)
 	if command == nil {
-		t.Fatalf("no command was printed:\n%s", printed)
+		t.Fatalf("the output has no revoke command with --address, want one to paste:\n%s", printed)
 	}
 	cut.Serves(ana, http.StatusOK)
 
 	out.Reset()
 	status = run(t.Context(), strings.Fields(command[1]), strings.NewReader(""), &out, &out)
 	if status != 4 || !strings.Contains(out.String(), "px07-1 (--address ") {
-		t.Errorf("the pasted command must list the proxy as unconfirmed, but has status %d:\n%s", status, out.String())
+		t.Errorf("pasted command: exit status = %d, want 4 with the proxy listed as unconfirmed; output:\n%s",
+			status, out.String())
 	}
 	cut.EventuallyRefuses(ana)
 	cut.Serves(bob, http.StatusOK)
@@ -78,7 +80,7 @@ func TestPrintedCommandReachesCutOffProxy(t *testing.T) {
 	answer, err := mesh.In("eu-west").Deny(mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: "dev/eve"}))
 	isCut := func(n *iapmeshv1.UnreachedNode) bool { return n.Name == "px07-1" }
 	if err != nil || !slices.ContainsFunc(answer.Unreached, isCut) {
-		t.Errorf("the proxy counts as reached: %v, %v", answer, err)
+		t.Errorf("Deny = %v, %v; want px07-1 listed as unreached", answer, err)
 	}
 
 	// Once the proxy really stops, it is down.
@@ -96,10 +98,10 @@ func checkDoctorsAdvice(t *testing.T, line *commandLine) {
 	for _, m := range details.FindAllStringSubmatch(out, -1) {
 		seen[m[1]] = true
 		if strings.Contains(m[2], "firewall") != (m[1] == "px07") {
-			t.Errorf("wrong advice:\n%s", m[0])
+			t.Errorf("doctor's advice is wrong, want the firewall mentioned only for the cut-off proxy px07:\n%s", m[0])
 		}
 	}
 	if len(seen) != 2 {
-		t.Errorf("doctor has advice for %v:\n%s", seen, out)
+		t.Errorf("doctor has advice for %v, want px07 and px12:\n%s", seen, out)
 	}
 }

@@ -24,7 +24,7 @@ func (c *commandLine) doctorSays(status int, want ...string) (got string) {
 	c.t.Helper()
 	defer func() {
 		if c.t.Failed() {
-			c.t.Logf("the last checks:\n%s", got)
+			c.t.Logf("last checks that doctor reported:\n%s", got)
 		}
 	}()
 
@@ -32,13 +32,13 @@ func (c *commandLine) doctorSays(status int, want ...string) (got string) {
 		out, exit := c.run("doctor", "-o", "json")
 		var answer iapmeshv1.DiagnoseResponse
 		if err := protojson.Unmarshal([]byte(out), &answer); err != nil {
-			c.t.Fatalf("%v: %s", err, out)
+			c.t.Fatalf("doctor's output is not valid JSON: %v: %s", err, out)
 		}
 
 		got = ""
 		for _, check := range answer.Checks {
 			if check.Code == "" || check.Code == "unclassified" {
-				c.t.Errorf("no code: %v", check)
+				c.t.Errorf("check %v has no specific code, want one", check)
 			}
 			got += fmt.Sprintf("%s %s %s %v %s\n", cli.EnumText(check.Result), check.Area, check.Object, check.Nodes, check.Cause)
 		}
@@ -63,11 +63,11 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 		"ok identity providers client secret at dev [eu-west/eu-west-1]", "ok upstreams upstream http://127.0.0.1",
 		"not-checked certificates", "ok warnings the configuration", "ok nodes HTTPS listener of node eu-west-1")
 	if out, status := cli.viewer().run("doctor"); status != 1 || out != "" {
-		t.Errorf("a viewer: status %d: %s", status, out)
+		t.Errorf("doctor as a viewer: exit status = %d, output = %s; want 1 and no output", status, out)
 	}
 
 	elsewhere := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
-		t.Error("a redirect was followed")
+		t.Error("doctor followed an upstream's redirect, want it not followed")
 	}))
 	defer elsewhere.Close()
 	moved := httptest.NewServer(http.RedirectHandler(elsewhere.URL+"/authorize?client_id=app", http.StatusFound))
@@ -101,7 +101,7 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 		"ok upstreams upstream "+moved.URL+" of route moved"+from+"it returns 302",
 		"ok upstreams upstream "+moved.URL+" of route checked"+from+"it passes its health check")
 	if strings.Contains(got, wrong) {
-		t.Errorf("the secret is shown:\n%s", got)
+		t.Errorf("doctor's output contains the client secret, want it hidden:\n%s", got)
 	}
 	cli.eventually([]string{"1 of 1 nodes up, 3 warnings\n"}, "status") // warnings do not change the exit status from 0
 }

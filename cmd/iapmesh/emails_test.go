@@ -59,7 +59,7 @@ func TestUnverifiedAddressIsReportedButGrantsNoRole(t *testing.T) {
 		defer resp.Body.Close()
 		body := string(must.Get(io.ReadAll(resp.Body)))
 		if !strings.Contains(html.UnescapeString(body), want) || strings.Contains(body, "$(id)<b>") {
-			t.Errorf("%s lacks %q, or does not escape the account:\n%s", path, want, body)
+			t.Errorf("page %s lacks %q, or does not escape the account ID:\n%s", path, want, body)
 		}
 	}
 
@@ -67,7 +67,7 @@ func TestUnverifiedAddressIsReportedButGrantsNoRole(t *testing.T) {
 	mesh.SetConsoleRoles("command_line: true, owners: " + entry)
 	_, err := adminlogin.New(mesh, eu).Person(t.Context(), mallory)
 	if err == nil || !strings.Contains(err.Error(), "has not verified your email address") {
-		t.Errorf("login with an unverified address: %v", err)
+		t.Errorf("login with an unverified address: got error %v, want \"has not verified your email address\"", err)
 	}
 	mesh.SetConsoleRoles("command_line: true, viewers: [corp/staff], owners: " + entry)
 	must.Get(browser.SignIn(t.Context(), eu.Console("/"), mallory, mesh.Password(mallory))).Body.Close()

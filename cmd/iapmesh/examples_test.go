@@ -55,7 +55,7 @@ func TestExamplesUseCurrentCommands(t *testing.T) {
 	root.InitDefaultCompletionCmd()
 	for _, wrong := range []string{"key revoke k", "revoke thing", "get things", "status --colour"} {
 		if checkExample(root, wrong) == nil {
-			t.Errorf("%q is accepted", wrong)
+			t.Errorf("checkExample accepted the invalid command %q, want an error", wrong)
 		}
 	}
 
@@ -74,11 +74,11 @@ func TestExamplesUseCurrentCommands(t *testing.T) {
 		for _, m := range exampleLine.FindAllStringSubmatch(strings.Join(blocks, "\n"), -1) {
 			checked++
 			if err := checkExample(root, m[1]); err != nil {
-				t.Errorf("%s: iapmesh %s: %v", name, m[1], err)
+				t.Errorf("%s: the example \"iapmesh %s\" is invalid: %v", name, m[1], err)
 			}
 		}
 	}
 	if checked < 500 {
-		t.Errorf("only %d examples were found: do the patterns still match?", checked)
+		t.Errorf("found %d examples, want at least 500: do the patterns still match?", checked)
 	}
 }

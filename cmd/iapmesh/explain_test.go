@@ -18,7 +18,7 @@ func idOf(t *testing.T, resp *http.Response, status int) string {
 	t.Helper()
 	defer resp.Body.Close()
 	if resp.StatusCode != status {
-		t.Fatalf("%s: %s, want %d", resp.Request.URL, resp.Status, status)
+		t.Fatalf("status of %s = %s, want %d", resp.Request.URL, resp.Status, status)
 	}
 	return resp.Header.Get("X-Request-Id")
 }
@@ -34,7 +34,7 @@ func (c *commandLine) viewer() *commandLine {
 	c.t.Helper()
 	path := filepath.Join(c.t.TempDir(), "viewer.json")
 	if _, status := c.run("admin", "issue", "vera", "--wait", "--role", "viewer", "--profile-out", path); status != 0 {
-		c.t.Fatal("no viewer")
+		c.t.Fatal("admin issue failed to create a viewer profile")
 	}
 	return &commandLine{c.t, c.mesh, path}
 }
@@ -70,12 +70,12 @@ func TestARequestIsExplainedByThePoliciesOfItsDay(t *testing.T) {
 	if err := json.Unmarshal([]byte(out), &e); err != nil || e.Cause != access.ByPolicy || e.Allowed ||
 		e.Headline != "bob@example.com was denied access to billing: billing!0 forbids it (at path /admin)" ||
 		len(e.Rules) != 3 || e.Record.Path != "/admin/users" {
-		t.Errorf("%v: %s", err, out)
+		t.Errorf("explain -o json: error %v, output %s; want a denial of /admin/users by billing!0, with 3 rules", err, out)
 	}
 
 	for id, want := range map[string]int{"0000000000": 1, refused[:7]: 2} {
 		if _, status := cli.run("explain", id); status != want {
-			t.Errorf("explain %s: status %d, want %d", id, status, want)
+			t.Errorf("explain %s: exit status = %d, want %d", id, status, want)
 		}
 	}
 
@@ -87,7 +87,7 @@ func TestARequestIsExplainedByThePoliciesOfItsDay(t *testing.T) {
 		{"--path", "/invoices", "--source", "127.0.0.0/8", "--decision", "deny"}} {
 		out := cli.eventually([]string{refused}, append([]string{"audit", "query", "-o", "json"}, args...)...)
 		if strings.Contains(out, allowed) || strings.Contains(out, forbidden) {
-			t.Errorf("audit query %v finds the requests of bob: %s", args, out)
+			t.Errorf("audit query %v also found bob's requests, want only ana's: %s", args, out)
 		}
 	}
 }
@@ -158,7 +158,7 @@ func TestDiffSaysWhoGainsAndWhoLoses(t *testing.T) {
 	out := cli.eventually(nil, "diff", "-f", file, "--requests", "0", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &got); err != nil || got.Access.Requests != 0 || len(got.Access.Losses) != 1 ||
 		got.Access.Losses[0].Users[0].Name != bob.User {
-		t.Errorf("%v: %s", err, out)
+		t.Errorf("diff with --requests 0: error %v, output %s; want no requests replayed and one loss, for bob", err, out)
 	}
 
 	cli.eventually([]string{"billing  billing.localhost  http://", "1 healthy  in group dev/finance\n"}, "get", "routes")
@@ -178,6 +178,6 @@ func TestTimeoutLimitsAllOfDiff(t *testing.T) {
 	status := run(t.Context(), []string{"diff", "-f", file, "--timeout", "1ns", "--profile", profile},
 		strings.NewReader(""), &out, &out)
 	if status == 0 || !strings.Contains(out.String(), "not finished within 1ns") {
-		t.Errorf("status %d: %s", status, &out)
+		t.Errorf("exit status = %d, want a failure with \"not finished within 1ns\"; output: %s", status, &out)
 	}
 }

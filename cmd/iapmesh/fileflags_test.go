@@ -24,7 +24,7 @@ func failureOf(t *testing.T, args ...string) string {
 	t.Helper()
 	var out bytes.Buffer
 	if run(t.Context(), args, strings.NewReader(""), &out, &out) == 0 {
-		t.Errorf("iapmesh %q succeeded", args)
+		t.Errorf("iapmesh %q succeeded, want it to fail", args)
 	}
 	return out.String()
 }
@@ -54,7 +54,7 @@ func TestEveryFileFlagRefusesContents(t *testing.T) {
 			checked++
 			args := append(strings.Fields(cmd.CommandPath())[1:], "--"+f.Name, pastedProfile)
 			if _, err := cli.RefuseFileContents(root, args); err == nil {
-				t.Errorf("%s --%s accepts a file's contents", cmd.CommandPath(), f.Name)
+				t.Errorf("%s --%s accepts a file's contents, want only a path", cmd.CommandPath(), f.Name)
 			}
 		})
 		for _, sub := range cmd.Commands() {
@@ -64,7 +64,7 @@ func TestEveryFileFlagRefusesContents(t *testing.T) {
 	walk(root)
 
 	if checked == 0 {
-		t.Error("found no flags")
+		t.Error("found no file flags to check, want at least one")
 	}
 }
 

@@ -17,7 +17,7 @@ func outputOf(t *testing.T, line string) string {
 	t.Helper()
 	var stdout, stderr strings.Builder
 	if status := run(t.Context(), strings.Fields(line), nil, &stdout, &stderr); status != 0 || stderr.Len() > 0 {
-		t.Errorf("iapmesh %s: status %d: %s", line, status, stderr.String())
+		t.Errorf("iapmesh %s: exit status = %d, stderr = %s; want 0 and no stderr", line, status, stderr.String())
 	}
 	return stdout.String()
 }
@@ -49,7 +49,7 @@ func TestNounFirstSpellingsHaveTheFullHelp(t *testing.T) {
 		).Replace(outputOf(t, s.NounFirst+" --help"))
 
 		if diff := cmp.Diff(want, got); diff != "" {
-			t.Errorf("help of %q (-) and %q (+):\n%s", s.VerbFirst, s.NounFirst, diff)
+			t.Errorf("the help differs between %q (-) and %q (+):\n%s", s.VerbFirst, s.NounFirst, diff)
 		}
 	}
 }
@@ -67,7 +67,7 @@ func TestCommandListsShowOnlyVerbFirstSpellings(t *testing.T) {
 
 	for _, s := range compat.Spellings() {
 		if strings.Contains(lists, "\n  "+s.NounFirst+" ") || strings.Contains(lists, "iapmesh "+s.NounFirst) {
-			t.Errorf("the help shows %q", s.NounFirst)
+			t.Errorf("the help shows the noun-first spelling %q, want only verb-first spellings", s.NounFirst)
 		}
 
 		word, verb, _ := strings.Cut(s.NounFirst, " ")
@@ -76,7 +76,7 @@ func TestCommandListsShowOnlyVerbFirstSpellings(t *testing.T) {
 			word, offered = verb, "\n"+afterAdmin.String()
 		}
 		if strings.Contains(offered, "\n"+word+"\t") {
-			t.Errorf("completion offers %q", s.NounFirst)
+			t.Errorf("completion offers the noun-first spelling %q, want only verb-first spellings", s.NounFirst)
 		}
 	}
 }
@@ -91,7 +91,7 @@ func TestHelpAndReferenceListEveryCommandOnce(t *testing.T) {
 	slices.Sort(want)
 	slices.Sort(listed)
 	if diff := cmp.Diff(want, listed); diff != "" {
-		t.Errorf("commands (-) and helpSections (+):\n%s", diff)
+		t.Errorf("visible commands (-) differ from helpSections (+):\n%s", diff)
 	}
 
 	help, reference := outputOf(t, "--help"), outputOf(t, "manual --markdown")
@@ -113,7 +113,7 @@ func TestUserBuildHasBothSpellings(t *testing.T) {
 		"approve key": false, "key": false,
 	} {
 		if got := cli.Lookup(root, path) != nil; got != want {
-			t.Errorf("has %q: %v, want %v", path, got, want)
+			t.Errorf("the user build has the command %q = %v, want %v", path, got, want)
 		}
 	}
 }
@@ -122,7 +122,7 @@ func TestTokenAndConnectSkipAdministrativeCommands(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"token", "connect"} {
 		if cli.Lookup(newRootCommandFor(cli.New(nil, nil, nil), []string{name}), "apply") != nil {
-			t.Errorf("%s builds the full command tree", name)
+			t.Errorf("%s builds the full command tree, want the administrative commands skipped", name)
 		}
 
 		// "help" uses the full tree.

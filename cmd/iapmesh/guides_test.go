@@ -36,7 +36,7 @@ func TestGuides(t *testing.T) {
 
 		script, commands := scriptOf(string(text))
 		if commands == 0 {
-			t.Errorf("%s: has no commands to run", guide)
+			t.Errorf("guide %s has no commands to run, want at least one", guide)
 		}
 
 		name := filepath.Join(dir, strings.TrimSuffix(filepath.Base(guide), ".md")+".txtar")
@@ -140,6 +140,6 @@ func TestScriptOf(t *testing.T) {
 		"exec sh -ec 'iapmesh x ''y''    --join $ADDRESS0'\nstdout 'z'\n\n\nexpand file5 " +
 		"$WORK/etc/iapmesh/node.yaml\n-- file5 --\nlisten: {mesh: $ADDRESS0}\n"
 	if script != want || commands != 2 {
-		t.Errorf("%d commands:\n%s\nwant\n%s", commands, script, want)
+		t.Errorf("scriptOf returned %d commands (want 2) and the script\n%s\nwant\n%s", commands, script, want)
 	}
 }

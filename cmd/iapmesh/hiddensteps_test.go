@@ -61,7 +61,7 @@ func TestGuidesHideNoStepOfTheReader(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, step := range hiddenWork(string(text)) {
-			t.Errorf("%s: a reader does not see this step; show it in a block of sh: %s", guide, step)
+			t.Errorf("%s: this step is hidden from the reader, want it in a visible sh block: %s", guide, step)
 		}
 	}
 }
@@ -79,6 +79,6 @@ func TestHiddenWorkIsFound(t *testing.T) {
 		"<!-- incident\nexec iapmesh revoke user x\n" + want[3] + "\n-->\n"
 
 	if got := hiddenWork(guide); !slices.Equal(got, want) {
-		t.Errorf("found %q, want %q", got, want)
+		t.Errorf("hiddenWork = %q, want %q", got, want)
 	}
 }

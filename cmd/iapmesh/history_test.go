@@ -42,13 +42,13 @@ func TestHistoryAndUndo(t *testing.T) {
 
 	got := strings.Join(line.listedRevisions("route/payroll", "--limit", "0"), " ")
 	if got != updated+" "+created {
-		t.Errorf("the route has the revisions %s, want %s and %s", got, updated, created)
+		t.Errorf("revisions of the route = %s, want %s and %s", got, updated, created)
 	}
 	line.eventually([]string{`"` + updated + `"`}, "query", "audit", "--kind", "admin", "-o", "json")
 	for _, command := range []string{"history", "history " + updated} {
 		out, _ := line.run(strings.Fields(command)...)
 		if !strings.Contains(out, "ticket") || strings.Contains(out, "\x1b") || strings.Contains(out, "\n7") {
-			t.Errorf("%s does not show the reason as plain text: %q", command, out)
+			t.Errorf("%s printed %q, want the reason without control characters", command, out)
 		}
 	}
 

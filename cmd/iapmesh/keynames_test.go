@@ -21,7 +21,7 @@ func TestKeyCommandsDuringOutage(t *testing.T) {
 		args := append([]string{"key", "--profile", line.profile, "--timeout", patience.String()},
 			strings.Fields(command)...)
 		if got := run(t.Context(), append(args, name), strings.NewReader(""), &out, &errs); got != want {
-			t.Fatalf("%s: status %d, want %d: %s", command, got, want, errs.String())
+			t.Fatalf("key %s: exit status = %d, want %d; stderr: %s", command, got, want, errs.String())
 		}
 		return out.String(), errs.String()
 	}
@@ -33,7 +33,7 @@ func TestKeyCommandsDuringOutage(t *testing.T) {
 	for _, command := range []string{"suspend", "suspend --undo", "revoke --cascade quarantine"} {
 		out, _ := expect(1, command+" --wait --wait-timeout 100ms")
 		if strings.Count(out, "("+name+")") != 2 || strings.Contains(out, "…") {
-			t.Errorf("%s does not list both keys in full: %s", command, out)
+			t.Errorf("key %s printed %s, want both keys listed with their full name", command, out)
 		}
 	}
 
@@ -41,7 +41,7 @@ func TestKeyCommandsDuringOutage(t *testing.T) {
 	for _, command := range []string{"suspend", "revoke --cascade quarantine"} {
 		_, errs := expect(1, command+" --timeout 100ms")
 		if !strings.Contains(errs, "iapmesh revoke key "+name+" --cascade keep") {
-			t.Errorf("%s gives no hint: %s", command, errs)
+			t.Errorf("key %s without a leader printed %s, want a hint to use --cascade keep", command, errs)
 		}
 	}
 }

@@ -40,7 +40,7 @@ func TestKeysThatDemandAToken(t *testing.T) {
 	params.Cmds["hides"] = func(ts *testscript.TestScript, _ bool, args []string) {
 		for part := range strings.SplitSeq(strings.TrimSpace(ts.ReadFile(args[0])), ".") {
 			if strings.Contains(ts.ReadFile("stderr"), part) {
-				ts.Fatalf("the token of %s is shown", args[0])
+				ts.Fatalf("standard error contains part of the token in %s, want it hidden", args[0])
 			}
 		}
 	}

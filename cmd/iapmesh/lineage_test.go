@@ -41,7 +41,7 @@ func (c *commandLine) run(args ...string) (stdout string, status int) {
 	status = run(context.Background(), append(args, "--profile", c.profile, "--timeout", patience.String()),
 		strings.NewReader(""), &out, &errs)
 	if status != 0 {
-		c.t.Logf("iapmesh %s: status %d: %s", strings.Join(args, " "), status, errs.String())
+		c.t.Logf("iapmesh %s exited with status %d: %s", strings.Join(args, " "), status, errs.String())
 	}
 	return out.String(), status
 }
@@ -75,7 +75,7 @@ func (c *commandLine) lineage(key string, args ...string) *told {
 	out, status := c.run(append([]string{"key", "lineage", key, "-o", "json"}, args...)...)
 	var got told
 	if err := json.Unmarshal([]byte(out), &got); err != nil || status != 0 {
-		c.t.Fatalf("status %d, %v: %.500s", status, err, out)
+		c.t.Fatalf("key lineage: exit status %d, JSON error %v; want status 0 and valid JSON: %.500s", status, err, out)
 	}
 
 	if err := protojson.Unmarshal(got.Lineage, &got.lineage); err != nil {
@@ -127,7 +127,7 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 	keyFile := filepath.Join(t.TempDir(), "fleet.key")
 	if _, status := cli.run("key", "issue", "--name", "fleet", "--grant", "proxy", "--max-uses",
 		"5", "--key-out", keyFile); status != 0 {
-		t.Fatal("no key")
+		t.Fatal("key issue failed to create the key fleet")
 	}
 
 	far, home := mesh.AddNodeWithKey(keyFile, "far", "proxy"), mesh.In("eu-west")
@@ -146,9 +146,9 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 		return got.tree() == wantTree && got.counts() == wantCounts && got.Logs.Verified == 3
 	})
 	if got.Logs.Nodes != 3 || len(got.Logs.Behind) != 0 || len(got.lineage.Nodes) != 3 {
-		t.Errorf("%+v", got.Logs)
+		t.Errorf("log coverage = %+v, want 3 nodes with none behind, and 3 nodes in the lineage", got.Logs)
 	}
-	mesh.Eventually("bob is known to be served in two regions", func() bool {
+	mesh.Eventually("the lineage shows that bob's session is served in two regions", func() bool {
 		return cli.lineage("bootstrap").tree() == "bootstrap: eu-west-1 1-2"
 	})
 
@@ -156,7 +156,7 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 	// the real one.
 	if _, status := cli.run("key", "rotate", "fleet", "--grace", "1h", "--key-out",
 		filepath.Join(t.TempDir(), "next.key")); status != 0 {
-		t.Fatal("no successor")
+		t.Fatal("key rotate failed to create a successor")
 	}
 
 	first := cli.lineage("fleet").lineage.Keys[0].Key.Id
@@ -173,28 +173,28 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 
 	out, status := cli.run("key", "revoke", "bootstrap", "--cascade", "quarantine", "--dry-run")
 	if status != 1 || !strings.Contains(out, "REFUSED: ") || !strings.Contains(out, "active → quarantined") {
-		t.Errorf("the last control node: status %d\n%s", status, out)
+		t.Errorf("dry run that quarantines the last control node: exit status = %d, want 1 with REFUSED:\n%s", status, out)
 	}
 	if out, status = cli.run("node", "revoke", "eu-west-1", "--dry-run"); status != 1 ||
 		!strings.Contains(out, "REFUSED: ") {
-		t.Errorf("the last control node by name: status %d\n%s", status, out)
+		t.Errorf("dry run that revokes the last control node: exit status = %d, want 1 with REFUSED:\n%s", status, out)
 	}
 	if out, status = cli.run("node", "revoke", "near-1", "--dry-run"); status != 0 ||
 		!strings.Contains(out, "active → revoked") {
-		t.Errorf("a node: status %d\n%s", status, out)
+		t.Errorf("dry run that revokes a proxy: exit status = %d, want 0 with \"active → revoked\":\n%s", status, out)
 	}
 
 	out, status = cli.run("key", "revoke", first, "--cascade", "kill", "--reason", "leaked")
 	for _, want := range []string{"revoked key", "active → revoked", "live session", " of far-1: "} {
 		if !strings.Contains(out, want) || status != 0 {
-			t.Errorf("revoked: status %d, want %q in:\n%s", status, want, out)
+			t.Errorf("key revoke: exit status = %d, want 0 and %q in:\n%s", status, want, out)
 		}
 	}
 	home.EventuallyRefuses(ana)
-	mesh.Eventually("nothing is live under it",
+	mesh.Eventually("the key has no live sessions",
 		func() bool { return cli.lineage(first).lineage.Sessions.GetAtMost() == 0 })
 
 	if out, status = cli.run("key", "lineage", "none"); status != 1 {
-		t.Errorf("an unknown key: status %d, %s", status, out)
+		t.Errorf("key lineage of an unknown key: exit status = %d, want 1; output: %s", status, out)
 	}
 }

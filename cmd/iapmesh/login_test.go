@@ -116,12 +116,12 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 	params.Cmds["say"] = say
 	params.Cmds["answer"] = answerRequest
 	params.Cmds["later"] = func(*testscript.TestScript, bool, []string) { // advances the clock by two hours, once the sign-in is stored
-		mesh.Eventually("somebody is signed in", func() bool { return len(mesh.SignedIn()) > 0 })
+		mesh.Eventually("a user is signed in", func() bool { return len(mesh.SignedIn()) > 0 })
 		mesh.Drift(2 * time.Hour)
 	}
 	params.Cmds["cut-off"] = func(*testscript.TestScript, bool, []string) {
 		mesh.Cut("eu-west")
-		mesh.Eventually("eu-west does not lead", func() bool { // a leader keeps answering until its lease ends
+		mesh.Eventually("eu-west is no longer the leader", func() bool { // a leader keeps answering until its lease ends
 			return strings.Contains(mesh.In("eu-west").Metrics(), "\niapmesh_raft_is_leader 0\n")
 		})
 	}
@@ -204,7 +204,7 @@ func request(ts *testscript.TestScript, neg bool, args []string) {
 		<-time.After(100 * time.Millisecond)
 	}
 
-	ts.Fatalf("%s answers %s, want %s", args[2], last, args[0])
+	ts.Fatalf("last response from %s = %s, want status %s", args[2], last, args[0])
 }
 
 var shownCode = regexp.MustCompile(`<code id="copy">(.*)</code>`)
@@ -280,7 +280,7 @@ func say(ts *testscript.TestScript, neg bool, args []string) {
 			break
 		}
 		if time.Now().After(deadline) {
-			ts.Fatalf("%v", err)
+			ts.Fatalf("timed out connecting: %v", err)
 		}
 	}
 
@@ -288,6 +288,6 @@ func say(ts *testscript.TestScript, neg bool, args []string) {
 	_, _ = io.WriteString(c, args[1]) // ignore write errors; the reply is what counts
 	_ = c.(*net.TCPConn).CloseWrite()
 	if answer, _ := io.ReadAll(c); string(answer) != args[2] {
-		ts.Fatalf("%s answers %q, want %q", args[0], answer, args[2])
+		ts.Fatalf("reply from %s = %q, want %q", args[0], answer, args[2])
 	}
 }

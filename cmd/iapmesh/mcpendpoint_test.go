@@ -32,7 +32,7 @@ func TestExplainAndDiffKnowTheConventionalEndpoints(t *testing.T) {
 		l.must(err)
 		resp.Body.Close()
 		if resp.StatusCode != http.StatusForbidden {
-			t.Fatalf("GET %s: %s", path, resp.Status)
+			t.Fatalf("status of GET %s = %s, want 403", path, resp.Status)
 		}
 		refused = append(refused, resp.Header.Get("X-Request-Id"))
 	}

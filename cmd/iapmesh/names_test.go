@@ -17,7 +17,7 @@ func (c *commandLine) says(status int, want, stdin string, args ...string) {
 		strings.NewReader(stdin), &out, &errs)
 	said := out.String() + errs.String()
 	if got != status || !strings.Contains(said, want) || want == "" && strings.Contains(said, "warning:") {
-		c.t.Errorf("iapmesh %q: status %d, want %d and %q:\n%s", args, got, status, want, said)
+		c.t.Errorf("iapmesh %q: exit status = %d, want %d and %q in the output:\n%s", args, got, status, want, said)
 	}
 }
 
@@ -44,7 +44,7 @@ func TestCommandsCheckTheNamesOfUsers(t *testing.T) {
 	}
 	line.says(1, "write "+meant, "", "revoke", "user", ana.Subject+" ", "--address", eu.API())
 	if got := mesh.Revocations(); len(got) > 0 {
-		t.Fatalf("misspelt names are revoked: %v", got)
+		t.Fatalf("revocations after misspelled names = %v, want none", got)
 	}
 
 	for account, want := range map[string]string{
@@ -76,7 +76,7 @@ func TestAUserWhomOnlyTheAuditLogKnowsIsFoundInAnyLetterCase(t *testing.T) {
 	const ana = "ana@example.com"
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	browser, console := mesh.Browser(), mesh.In("eu-west").Console("/keys")
-	mesh.Eventually("ana is at the console", func() bool {
+	mesh.Eventually("ana has signed in to the console", func() bool {
 		page, err := browser.SignIn(t.Context(), console, ana, mesh.Password(ana))
 		return err == nil && page.Request.URL.String() == console
 	})

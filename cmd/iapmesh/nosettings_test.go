@@ -34,7 +34,7 @@ func TestEveryReadCommandIsTriedWithoutSettings(t *testing.T) {
 	script := must.Get(os.ReadFile("testdata/nosettings.txtar"))
 	for _, command := range commands {
 		if regexp.MustCompile(`iapmesh `+command+`\s`).Match(script) == slices.Contains(exempt, command) {
-			t.Errorf("%q must be either in nosettings.txtar or exempt", command)
+			t.Errorf("the command %q must be either in nosettings.txtar or exempt, but not both", command)
 		}
 	}
 }

@@ -73,7 +73,7 @@ func understand(t *testing.T, args ...string) (got, stderr string) {
 
 	c.Report(t.Context(), cmd, err)
 	if out.Len() > 0 {
-		t.Errorf("%v: standard output has %q", args, out.String())
+		t.Errorf("iapmesh %v printed %q to standard output, want nothing", args, out.String())
 	}
 	return got, errs.String()
 }
@@ -119,7 +119,7 @@ func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
 			switch {
 			case removed != "":
 				if !strings.Contains(stderr, "was removed\nInstead: "+removed) {
-					t.Errorf("iapmesh %v does not say what to use: %s", args, stderr)
+					t.Errorf("iapmesh %v printed %s, want it to name the replacement of the removed command or flag", args, stderr)
 				}
 			case !regexp.MustCompile(`^` + strings.Join(append(want, ""), `.*\n`) + `$`).MatchString(stderr):
 				t.Errorf("iapmesh %v: standard error is %q, want the lines %q", args, stderr, want)
@@ -128,7 +128,7 @@ func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
 	}
 
 	if want := len(commands) + len(flags); len(used) != want {
-		t.Errorf("the tables have %d rows, but only these are names of 0.1: %v", want, used)
+		t.Errorf("the compat tables have %d rows, want each to match a name of release 0.1; matched: %v", want, used)
 	}
 }
 
@@ -174,7 +174,7 @@ func TestNoHelpShowsAnOldName(t *testing.T) {
 	show := func(args ...string) string {
 		var out bytes.Buffer
 		if status := run(t.Context(), args, nil, &out, io.Discard); status != 0 {
-			t.Errorf("iapmesh %v: exit status %d", args, status)
+			t.Errorf("iapmesh %v: exit status = %d, want 0", args, status)
 		}
 		return out.String()
 	}
@@ -186,17 +186,17 @@ func TestNoHelpShowsAnOldName(t *testing.T) {
 			continue
 		}
 		if strings.Contains(manual, "iapmesh "+c.Old+" ") || strings.Contains(manual, "iapmesh "+c.Old+"\n") {
-			t.Errorf("the manual has %q", c.Old)
+			t.Errorf("the manual mentions the old command %q, want it omitted", c.Old)
 		}
 		offered := show(slices.Concat([]string{"__complete"}, words[:len(words)-1], []string{""})...)
 		if strings.Contains("\n"+offered, "\n"+words[len(words)-1]+"\t") {
-			t.Errorf("completion offers %q", c.Old)
+			t.Errorf("completion offers the old command %q, want it omitted", c.Old)
 		}
 	}
 
 	for _, f := range compat.Flags() {
 		if f.Command != "" && strings.Contains(show(append(strings.Fields(f.Command), "--help")...), " "+f.Old+" ") {
-			t.Errorf("the help of %q has %s", f.Command, f.Old)
+			t.Errorf("the help of %q mentions the old flag %s, want it omitted", f.Command, f.Old)
 		}
 	}
 }
@@ -230,7 +230,7 @@ func TestAdviceNamesTodaysCommands(t *testing.T) {
 			bad = bad || isFlag && cmd.Flags().Lookup(name) == nil
 		}
 		if bad {
-			t.Errorf("there is no command %s", match[0])
+			t.Errorf("the advice names the command %s, which does not exist", match[0])
 		}
 	}
 }
@@ -269,7 +269,7 @@ func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
 
 		for _, err := range fault.List(readOld(kind, text[1:len(text)-1])) { // most errors only say that x is not a valid value
 			if strings.Contains(err.Error(), "unknown field") {
-				t.Errorf("%s: %v", line, err)
+				t.Errorf("the field %s of release 0.1 is reported as unknown, want it read or explained: %v", line, err)
 			}
 			if _, advice, ok := strings.Cut(err.Error(), "this field was removed: "); ok {
 				removed = append(removed, advice)
@@ -279,7 +279,7 @@ func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
 
 	for _, f := range compat.Fields() {
 		if f.New == "" && !slices.Contains(removed, f.Instead) {
-			t.Errorf("no field of 0.1 gives the advice for %s", f.Old)
+			t.Errorf("no field of release 0.1 triggers the advice for the removed field %s", f.Old)
 		}
 	}
 }
@@ -312,14 +312,14 @@ func TestOldFieldsAreStoredAsTodays(t *testing.T) {
 		got, err := resource.Parse("f", []byte(tc.head+tc.old))
 		if tc.problem != "" {
 			if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.problem) {
-				t.Errorf("%s: %v, want %q", tc.old, err, tc.problem)
+				t.Errorf("Parse of %s: got error %v, want Invalid with %q", tc.old, err, tc.problem)
 			}
 			continue
 		}
 
 		want, errToday := resource.Parse("f", []byte(tc.head+tc.today))
 		if err != nil || errToday != nil || !bytes.Equal(got[0].JSON, want[0].JSON) {
-			t.Errorf("%s: got %v, %v, want %v, %v", tc.old, got, err, want, errToday)
+			t.Errorf("Parse of %s = %v, %v; want the same as with the current field: %v, %v", tc.old, got, err, want, errToday)
 		}
 	}
 }

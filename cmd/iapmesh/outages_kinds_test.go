@@ -79,9 +79,9 @@ func TestEachKindOfWarningHasAnOutageOrAReason(t *testing.T) {
 		switch {
 		case number == 0:
 		case inTable[kind] == excused:
-			t.Errorf("%s needs either a row in outages, or a reason in kindsWithoutOutage", kind)
+			t.Errorf("the warning kind %s needs exactly one of a row in outages and a reason in kindsWithoutOutage", kind)
 		case excused && !tests[reason.test]:
-			t.Errorf("%s: there is no test %q", kind, reason.test)
+			t.Errorf("kindsWithoutOutage[%s] names the test %q, which does not exist", kind, reason.test)
 		}
 	}
 }

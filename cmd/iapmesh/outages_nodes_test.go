@@ -110,7 +110,7 @@ func fullSpool(s *scene) breakdown {
 		served: getsIn(far),
 		breaks: func() {
 			s.home.Stop()
-			s.mesh.Eventually("that users have filled the spool", func() bool {
+			s.mesh.Eventually("users have filled the spool", func() bool {
 				status := http.StatusOK
 				for i := 0; i < 100 && status == http.StatusOK; i++ {
 					status = user.Poll(far, nodetest.EchoHost, "/open/"+strings.Repeat("x", 7000))

@@ -21,7 +21,7 @@ func routeOutages() []outage {
 				plant := s.addSite()
 				leaves := func() {
 					plant.Stop()
-					s.mesh.Eventually("that it has left", func() bool { return plant.Leave(s.t.Context()) == nil })
+					s.mesh.Eventually("the proxy has left the mesh", func() bool { return plant.Leave(s.t.Context()) == nil })
 				}
 				return breakdown{getsIn(s.home), leaves, func() {
 					s.mesh.AddNodeWith("spare", nodetest.NodeOptions{Region: "plant", DialOut: true})

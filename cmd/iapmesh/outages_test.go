@@ -101,7 +101,7 @@ func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
 			}
 			said := s.doctorSays(1, findings...)
 			if row.once != "" && strings.Count(said, row.once) != 1 {
-				t.Errorf("doctor does not say %q once:\n%s", row.once, said)
+				t.Errorf("want doctor to print %q exactly once, got:\n%s", row.once, said)
 			}
 
 			fault.repairs()
@@ -147,7 +147,7 @@ func (s *scene) awaitStatus(what string, hurry time.Duration, wanted func([]*iap
 	arrived := false
 	defer func() {
 		if !arrived {
-			s.t.Logf("the last warnings: %v", status.Warnings)
+			s.t.Logf("last warnings in the status: %v", status.Warnings)
 		}
 	}()
 
@@ -158,12 +158,12 @@ func (s *scene) awaitStatus(what string, hurry time.Duration, wanted func([]*iap
 			return false
 		}
 		if err := protojson.Unmarshal([]byte(out), &status); err != nil {
-			s.t.Fatalf("%v: %s", err, out)
+			s.t.Fatalf("the output of status is not valid JSON: %v: %s", err, out)
 		}
 
 		for _, w := range status.Warnings {
 			if w.Code == "" {
-				s.t.Fatalf("a warning has no code: %v", w)
+				s.t.Fatalf("warning %v has no code, want one", w)
 			}
 		}
 

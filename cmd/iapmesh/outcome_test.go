@@ -224,7 +224,8 @@ func TestNewKeyIsOnlyDiscardedAfterAKnownFailure(t *testing.T) {
 				kept := strings.HasPrefix(stdout, "iapk_") || len(leader.files()) > 0
 				unknown := strings.Contains(stderr, "may have been applied. To check: iapmesh get keys")
 				if status != tc.status || kept != tc.kept || unknown != tc.unknown {
-					t.Errorf("status %d, key kept: %t, and it says: %s", status, kept, stderr)
+					t.Errorf("exit status = %d, key kept = %t; want %d, %t and unknown outcome reported = %t; stderr: %s",
+						status, kept, tc.status, tc.kept, tc.unknown, stderr)
 				}
 
 				leader.mu.Lock()
@@ -244,7 +245,7 @@ func TestRerunCompletesInterruptedProfile(t *testing.T) {
 		refusedAttempt(), scriptedAttempt{applies: true})
 
 	if status, _, _ := leader.run(t.Context(), command); status != 1 || len(leader.files()) > 0 {
-		t.Fatalf("a refusal has status %d, and leaves %v", status, leader.files())
+		t.Fatalf("after a refusal: exit status = %d, files = %v; want 1 and no files", status, leader.files())
 	}
 
 	_, _, stderr := leader.run(leader.ctx, command)
@@ -257,23 +258,24 @@ func TestRerunCompletesInterruptedProfile(t *testing.T) {
 	pending := filepath.Join(leader.dir, "bob.json.bob.pending")
 	must.Do(t, os.Chmod(pending, 0o666))
 	if _, _, stderr := leader.run(t.Context(), command); !strings.Contains(stderr, "not a private file") {
-		t.Errorf("a key that others can write is not refused: %s", stderr)
+		t.Errorf("stderr with a world-writable pending key = %s, want \"not a private file\"", stderr)
 	}
 	must.Do(t, os.Chmod(pending, 0o600))
 
 	leader.run(t.Context(), command) // this refusal must not discard the interrupted command's key
 	status, _, stderr := leader.run(t.Context(), command)
 	if status != 0 || !slices.Equal(leader.files(), []string{"bob.json"}) {
-		t.Fatalf("the rerun has status %d, and leaves %v: %s", status, leader.files(), stderr)
+		t.Fatalf("after the rerun: exit status = %d, files = %v; want 0 and only bob.json; stderr: %s",
+			status, leader.files(), stderr)
 	}
 
 	leader.mu.Lock()
 	defer leader.mu.Unlock()
 	if len(leader.admins) != 2 || leader.admins[0] != leader.admins[1] {
-		t.Errorf("the rerun has used another key: %v", leader.admins)
+		t.Errorf("certified keys = %v, want the same key twice", leader.admins)
 	}
 	if len(slices.Compact(leader.ids)) != 4 {
-		t.Errorf("separate commands share a request ID: %v", leader.ids)
+		t.Errorf("request IDs = %v, want 4 different ones, one per command", leader.ids)
 	}
 }
 
@@ -286,7 +288,7 @@ func TestClientReportsUnknownOutcome(t *testing.T) {
 	for _, want := range []bool{true, false} {
 		_, err := v1.NewKeyServiceClient(mesh.Conn()).RotateKey(t.Context(), &v1.RotateKeyRequest{})
 		if client.OutcomeUnknown(err) != want || client.InfoOf(err).Code != "invalid" {
-			t.Errorf("OutcomeUnknown(%v) should be %t", err, want)
+			t.Errorf("want OutcomeUnknown(%v) = %t, and the error code \"invalid\"", err, want)
 		}
 	}
 }
@@ -297,7 +299,7 @@ func TestEveryChangeHasACommandThatShowsIt(t *testing.T) {
 
 	for method, row := range rpctable.All() {
 		if row.Mutates && row.Role != "" && cli.CommandThatShows(profile.Change{Method: method}) == fallback {
-			t.Errorf("%s: add it to cli.CommandThatShows", method)
+			t.Errorf("the mutating RPC %s has no entry in cli.CommandThatShows; add one", method)
 		}
 	}
 }

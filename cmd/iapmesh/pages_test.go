@@ -81,7 +81,8 @@ func TestListsArePagedOrCalledIncomplete(t *testing.T) {
 		args := append(strings.Fields(tc.command), "--profile", tc.profile, "--timeout", patience.String())
 		status := run(t.Context(), args, strings.NewReader(""), &stdout, &stderr)
 		if out := stdout.String() + stderr.String(); !strings.Contains(out, tc.want) || (status != 0) != tc.fails {
-			t.Errorf("%s (older leader: %v): status %d, want %q in:\n%s", tc.command, tc.profile == older, status, tc.want, out)
+			t.Errorf("%s (older leader: %v): exit status = %d, want failure = %v and %q in:\n%s",
+				tc.command, tc.profile == older, status, tc.fails, tc.want, out)
 		}
 	}
 }

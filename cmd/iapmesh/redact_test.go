@@ -21,10 +21,10 @@ func TestRunHidesKeys(t *testing.T) {
 	var out, errs bytes.Buffer
 	if status := run(context.Background(), []string{"check", "--config", config}, strings.NewReader(""),
 		&out, &errs); status != 1 {
-		t.Errorf("status %d", status)
+		t.Errorf("check with a literal key in the configuration: exit status = %d, want 1", status)
 	}
 	if got := errs.String() + out.String(); strings.Contains(got, "003x") ||
 		!strings.Contains(got, "join.key") {
-		t.Error(got)
+		t.Errorf("output = %s, want it to name join.key without showing the key", got)
 	}
 }

@@ -55,7 +55,8 @@ func TestTheRequestIDOnAPageLeadsToTheReason(t *testing.T) {
 		body, err := io.ReadAll(page.Body)
 		id := requestOnPage.FindSubmatch(body)
 		if err != nil || page.StatusCode < http.StatusBadRequest || id == nil {
-			t.Errorf("%s: %s, %v: %s", name, page.Status, err, body)
+			t.Errorf("%s: status %s, read error %v; want an error page with a request ID, got: %s",
+				name, page.Status, err, body)
 			continue
 		}
 		ids[name] = string(id[1])
@@ -64,10 +65,10 @@ func TestTheRequestIDOnAPageLeadsToTheReason(t *testing.T) {
 	for name, id := range ids {
 		out := cli.eventually(nil, "audit", "query", "--request", id)
 		if first, _, _ := strings.Cut(out, "\n"); !strings.Contains(first, pages[name].want) {
-			t.Errorf("%s: the first line does not tell %q: %s", name, pages[name].want, out)
+			t.Errorf("%s: want %q in the first line of the audit query, got: %s", name, pages[name].want, out)
 		}
 		if name == "not in the group" && !strings.Contains(out, ": 1 that no policy names.\n") {
-			t.Errorf("%s: the second line does not tell the groups: %s", name, out)
+			t.Errorf("%s: want a line about the user's groups in the audit query, got: %s", name, out)
 		}
 	}
 }

@@ -35,7 +35,7 @@ func (c *commandLine) exitsWith(status int, lines ...string) {
 	c.t.Helper()
 	for _, line := range lines {
 		if _, got := c.run(strings.Fields(line)...); got != status {
-			c.t.Errorf("iapmesh %s: status %d, want %d", line, got, status)
+			c.t.Errorf("iapmesh %s: exit status = %d, want %d", line, got, status)
 		}
 	}
 }
@@ -99,11 +99,11 @@ func TestOnlyForbiddenCommandsAreRecordedAsRefusals(t *testing.T) {
 	client := must.Get(must.Get(profile.Load(viewer.profile)).Dial())
 	defer client.Close()
 	if err := client.CallNode(t.Context(), "", mesh.In("eu-west").API(), listAdmins); err == nil {
-		t.Error("a revoked profile works")
+		t.Error("a call with a revoked profile succeeded, want it refused")
 	}
 	got = scenario.RefusalsUntil(t, mesh, "admin/watcher", isRevoked)
 	if r := got[len(got)-1]; r.Detail["call"] != "connect" || r.SourceIP != "127.0.0.1" {
-		t.Errorf("the use of a revoked profile is recorded as %+v", r)
+		t.Errorf("record of the revoked profile's use = %+v, want call \"connect\" from 127.0.0.1", r)
 	}
 }
 

@@ -23,13 +23,13 @@ func TestTheAdvisedSecretSetRuns(t *testing.T) {
 
 		cmd, rest, err := newRootCommand(cli.New(nil, nil, nil)).Find(words[1:])
 		if err != nil || cmd.CommandPath() != "iapmesh set secret" {
-			t.Fatalf("%s: %v", advice, err)
+			t.Fatalf("the advice %s does not resolve to \"iapmesh set secret\"; error: %v", advice, err)
 		}
 		if err := cmd.ParseFlags(rest); err != nil {
-			t.Fatalf("%s: %v", advice, err)
+			t.Fatalf("the advice %s has invalid flags: %v", advice, err)
 		}
 		if err := cmd.ValidateArgs(cmd.Flags().Args()); err != nil {
-			t.Errorf("%s: %v", advice, err)
+			t.Errorf("the advice %s has invalid arguments: %v", advice, err)
 		}
 
 		for flag, want := range map[string]string{"file": "FILE", "region": where[0], "routes": where[1]} {
@@ -81,7 +81,7 @@ func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {
 		}
 		for _, line := range code.FindAllString(string(source), -1) {
 			if !strings.Contains(line, " --file ") && !strings.Contains(line, `use "iapmesh set secret".`) {
-				t.Errorf("%s: use phrase.SetSecret in: %s", path, line)
+				t.Errorf("%s advises \"set secret\" without --file; use phrase.SetSecret in: %s", path, line)
 			}
 		}
 		return nil

@@ -40,13 +40,14 @@ func TestPrintedCommandsReachRemovedProxy(t *testing.T) {
 
 			sent := runPrinted(line, blocked, `iapmesh (revoke user .* --address \S+)`)
 			if !strings.Contains(sent, "could not be reached from "+cut.API()+", but may be healthy") {
-				t.Errorf("the output does not say who failed to reach the leader:\n%s", sent)
+				t.Errorf("the output does not say which node failed to reach the leader, want the cut-off proxy's address:\n%s",
+					sent)
 			}
 			cut.EventuallyRefuses(ana)
 			cut.Serves(bob, http.StatusOK)
 
 			runPrinted(line, status, `\(iapmesh (revoke node \S+ --address \S+)\)`)
-			mesh.Eventually("the proxy stops serving", func() bool {
+			mesh.Eventually("the proxy has stopped serving", func() bool {
 				return bob.Poll(cut, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
 			})
 			awaitNoRemovedProxy(line)
@@ -94,7 +95,7 @@ func TestDeletedProxyIsNamedWhileGossipSeesIt(t *testing.T) {
 
 func awaitNoRemovedProxy(line *commandLine) {
 	line.t.Helper()
-	line.mesh.Eventually("the warning ends", func() bool {
+	line.mesh.Eventually("the warning about the removed proxy has cleared", func() bool {
 		out, exit := line.run("status")
 		return exit == 0 && !strings.Contains(out, "still hears")
 	})

@@ -37,14 +37,14 @@ func TestAnAdministratorWhoUsesOnlyTheConsoleIsRevokedByEmailAddress(t *testing.
 	const ana = "ana@example.com"
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	browser, console := mesh.Browser(), mesh.In("eu-west").Console("/keys")
-	mesh.Eventually("ana is at the console", func() bool {
+	mesh.Eventually("ana has signed in to the console", func() bool {
 		page, err := browser.SignIn(t.Context(), console, ana, mesh.Password(ana))
 		return err == nil && page.StatusCode == http.StatusOK
 	})
 
 	newCommandLine(t, mesh).eventually([]string{"revoked user dev/"}, "revoke", "user", ana, "--wait")
 	if page, err := browser.Get(t.Context(), console); err != nil || page.Request.URL.String() == console {
-		t.Errorf("the browser is not sent to sign in again: %v", err)
+		t.Errorf("console request after the revocation: error %v; want a redirect to the sign-in page", err)
 	}
 }
 
@@ -57,7 +57,7 @@ func TestALostLaptopStaysOut(t *testing.T) {
 	eu, line := mesh.In("eu-west"), newCommandLine(t, mesh)
 	session, laptop, console := eu.SignIn(ana), mesh.Browser(), eu.Console("/keys")
 	signIn := func() {
-		mesh.Eventually("ana is at the console", func() bool {
+		mesh.Eventually("ana has signed in to the console", func() bool {
 			page, err := laptop.SignIn(t.Context(), console, ana, mesh.Password(ana))
 			return err == nil && page.Request.URL.String() == console && page.StatusCode == http.StatusOK
 		})
@@ -66,7 +66,7 @@ func TestALostLaptopStaysOut(t *testing.T) {
 		t.Helper()
 		eu.EventuallyRefuses(session)
 		if page, err := laptop.Get(t.Context(), console); err != nil || page.Request.URL.String() == console {
-			t.Fatalf("a reload opens the console: %v", err)
+			t.Fatalf("reload of the console: error %v; want a redirect to the sign-in page", err)
 		}
 	}
 
@@ -90,7 +90,7 @@ func TestAUserIsRevokedByEmailAddressWithoutALeader(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	mesh.AwaitVoters()
 	session, line := mesh.In("eu-west").SignIn("ana@example.com"), newCommandLine(t, mesh)
-	mesh.Eventually("the leader knows ana", func() bool { return len(mesh.SignedIn()) > 0 })
+	mesh.Eventually("the leader knows of ana's sign-in", func() bool { return len(mesh.SignedIn()) > 0 })
 
 	for _, region := range mesh.Regions() {
 		mesh.Cut(region.Name)
@@ -131,7 +131,7 @@ func TestKeyNameIsRevokedWithoutLeader(t *testing.T) {
 		return out.String() + errs.String()
 	}
 
-	mesh.Eventually("no node leads", func() bool { return strings.Contains(output("get", "revocations"), "may be stale") })
+	mesh.Eventually("the mesh has no leader", func() bool { return strings.Contains(output("get", "revocations"), "may be stale") })
 	mesh.Eventually("the revocations are signed", func() bool {
 		return strings.Contains(output("key", "revoke", "edge", "--cascade", "keep"), "is refused now")
 	})

@@ -133,7 +133,7 @@ func (l *laptops) wantEnded(c connection, others ...connection) {
 	select {
 	case <-c.ended:
 	case <-time.After(nodetest.Patience):
-		l.t.Fatalf("the stream of %s goes on", c.User)
+		l.t.Fatalf("the stream of %s is still open, want it ended", c.User)
 	}
 
 	c.at.Serves(c.Session, http.StatusUnauthorized)
@@ -141,7 +141,7 @@ func (l *laptops) wantEnded(c connection, others ...connection) {
 		other.at.Serves(other.Session, http.StatusOK)
 		select {
 		case <-other.ended:
-			l.t.Fatalf("the stream of %s has ended, too", other.User)
+			l.t.Fatalf("the stream of %s has ended, want it unaffected", other.User)
 		default:
 		}
 	}
@@ -150,7 +150,7 @@ func (l *laptops) wantEnded(c connection, others ...connection) {
 func (l *laptops) wantNoNewSession(at *nodetest.Region, id, serial string) {
 	l.t.Helper()
 	if _, err := l.mint(at, id, serial, time.Hour); !errors.Is(err, session.ErrRevoked) {
-		l.t.Fatalf("a new session on %s: %v, want it refused as revoked", id, err)
+		l.t.Fatalf("new session on device %s: got error %v, want ErrRevoked", id, err)
 	}
 }
 
@@ -236,7 +236,7 @@ func TestRevokeDeviceWithoutALeader(t *testing.T) {
 	l.wantEnded(lost, other)
 
 	mesh.Heal("eu-west")
-	mesh.Eventually("that the leader commits it", func() bool {
+	mesh.Eventually("the leader has committed the block", func() bool {
 		all := mesh.Revocations()
 		return len(all) == 1 && all[0].Revision != nil && all[0].Revocation.Block
 	})

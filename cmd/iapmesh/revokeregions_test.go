@@ -36,7 +36,7 @@ func TestBlockWithoutQuorumReachesEveryRegion(t *testing.T) {
 		var out, errs strings.Builder
 		args = append([]string{"revoke", "user", "--block", "--profile", line.profile, "--timeout", "1s"}, args...)
 		if status := run(t.Context(), args, strings.NewReader(""), &out, &errs); status != wantStatus {
-			t.Fatalf("exit status %d, want %d:\n%s%s", status, wantStatus, out.String(), errs.String())
+			t.Fatalf("revoke user: exit status = %d, want %d:\n%s%s", status, wantStatus, out.String(), errs.String())
 		}
 		return out.String()
 	}
@@ -55,14 +55,15 @@ func TestBlockWithoutQuorumReachesEveryRegion(t *testing.T) {
 	if err := json.Unmarshal([]byte(out), &got); err != nil || !strings.Contains(got.Remedy, "--address") ||
 		!slices.Equal(got.Reached, []string{"eu-west", "island", "plant", "remote", "us-east"}) ||
 		!slices.Equal(got.Unreached, []string{"ap-south"}) {
-		t.Errorf("%v: %s", err, out)
+		t.Errorf("revoke user -o json: error %v, output %s; want every region but ap-south reached, and an --address remedy",
+			err, out)
 	}
 	for _, proxy := range proxies {
 		proxy.Serves(ana, http.StatusUnauthorized)
 		proxy.Serves(bob, http.StatusOK)
 	}
 	if !strings.Contains(plant.Metrics(), "iapmesh_denials_held 1") {
-		t.Error("the proxy behind NAT lacks the denial")
+		t.Error("the proxy behind NAT does not hold the denial, want iapmesh_denials_held 1")
 	}
 
 	// A control node accepts a denial from a proxy in another region.

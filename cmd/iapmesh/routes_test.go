@@ -29,7 +29,7 @@ func TestAnUpstreamIsHealthyOnlyWhileItAnswers(t *testing.T) {
 		cli.eventually([]string{app.URL + "  " + health}, "get", "routes")
 		series := `iapmesh_upstream_answering{route="echo",upstream="` + app.URL + `"} ` + metric
 		if !strings.Contains(eu.Metrics(), series) {
-			t.Errorf("no %s", series)
+			t.Errorf("the metrics lack the series %s", series)
 		}
 	}
 

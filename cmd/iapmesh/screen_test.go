@@ -67,7 +67,7 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 	}
 	visit(newRootCommand(cli.New(nil, nil, nil)))
 	if len(lines) < 50 {
-		t.Errorf("only %d commands", len(lines))
+		t.Errorf("found %d commands to run, want at least 50", len(lines))
 	}
 
 	for _, line := range lines {
@@ -85,15 +85,15 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 				exit := run(t.Context(), args, strings.NewReader(""), &out, &errs)
 				for _, printed := range []string{out.String(), errs.String()} {
 					if strings.ContainsAny(printed, "\x1b\u009b\r\u202e") {
-						t.Errorf("status %d: %q", exit, printed)
+						t.Errorf("output contains a terminal control character, want it escaped (exit status %d): %q", exit, printed)
 					}
 					if format != "json" && format != "yaml" && strings.Contains(printed, "\nerror: forged") {
-						t.Errorf("status %d, a forged line: %s", exit, printed)
+						t.Errorf("output contains the forged line, want its newline escaped (exit status %d): %s", exit, printed)
 					}
 				}
 				if decoder := json.NewDecoder(&out); format == "json" && out.Len() > 0 {
 					if err := decoder.Decode(new(any)); err != nil {
-						t.Errorf("no valid JSON: %v", err)
+						t.Errorf("the output of -o json is not valid JSON: %v", err)
 					}
 				}
 			})

@@ -208,11 +208,11 @@ func repeat(ts *testscript.TestScript, neg bool, args []string, done func(*regex
 		}
 
 		if errors.Is(err, context.DeadlineExceeded) {
-			ts.Fatalf("%s did not appear before the time of all scripts was over", args[0])
+			ts.Fatalf("the pattern %s did not appear before the deadline for all scripts", args[0])
 		}
 		select {
 		case <-deadline:
-			ts.Fatalf("%s did not appear within %v", args[0], patience)
+			ts.Fatalf("the pattern %s did not appear within %v", args[0], patience)
 		case <-time.After(pause):
 		}
 	}
@@ -226,7 +226,7 @@ func exits(status int) func(*testscript.TestScript, bool, []string) {
 			ts.Fatalf("usage: status%d PATTERN COMMAND…", status)
 		}
 		if err := ts.Exec(args[1], args[2:]...); !ended(err, status) {
-			ts.Fatalf("%v: ended with %v, want status %d", args[1:], err, status)
+			ts.Fatalf("command %v ended with %v, want exit status %d", args[1:], err, status)
 		}
 		if stderr := ts.ReadFile("stderr"); !regexp.MustCompile(args[0]).MatchString(stderr) {
 			ts.Fatalf("stderr does not match %s", args[0])
@@ -258,10 +258,10 @@ func TestEveryCommandHelps(t *testing.T) {
 	var visit func(*cobra.Command)
 	visit = func(cmd *cobra.Command) {
 		if cmd.Short == "" {
-			t.Errorf("%s: has no Short", cmd.CommandPath())
+			t.Errorf("command %s has no Short description, want one", cmd.CommandPath())
 		}
 		if !cli.IsGroup(cmd) && cmd.Example == "" {
-			t.Errorf("%s: has no Example", cmd.CommandPath())
+			t.Errorf("command %s has no Example, want one", cmd.CommandPath())
 		}
 		for line := range strings.Lines(cmd.Long) {
 			if utf8.RuneCountInString(line) > 111 {

@@ -27,7 +27,7 @@ func TestApplyReplacesUnreadableResourceOnlyToRepairMesh(t *testing.T) {
 			case err != nil:
 				return err
 			case leaderReadsIt && !req.DryRun:
-				t.Error("the resource was overwritten")
+				t.Error("the CLI overwrote a resource that only the leader can read, want at most a dry run")
 			case !leaderReadsIt && len(req.Resources) == 0:
 				return fault.ToStatus(fault.New(fault.Invalid, "this leader cannot read a stored resource"))
 			}
@@ -56,7 +56,7 @@ func TestPruneAppliedKeepsUnreadableResource(t *testing.T) {
 			return err
 		}
 		if len(req.Delete) > 0 {
-			t.Errorf("the request deletes %q", req.Delete)
+			t.Errorf("the request deletes %q, want no deletions", req.Delete)
 		}
 		return s.SendMsg(&iapmeshv1.ApplyResponse{Rollout: &iapmeshv1.Rollout{AllNodes: true}})
 	})

@@ -17,7 +17,7 @@ func (c *commandLine) issueOwner(name string) (*commandLine, string) {
 	path := filepath.Join(c.t.TempDir(), name+".json")
 	out, status := c.run("issue", "admin", name, "--wait", "--profile-out", path)
 	if status != 0 {
-		c.t.Fatalf("issue admin %s: status %d", name, status)
+		c.t.Fatalf("issue admin %s: exit status = %d, want 0", name, status)
 	}
 	return &commandLine{c.t, c.mesh, path}, regexp.MustCompile(`u-\w+`).FindString(out)
 }
@@ -30,7 +30,7 @@ func (c *commandLine) eventuallyNotes(status int, pattern string, args ...string
 		var out, errs strings.Builder
 		got := run(c.t.Context(), append(args, "--profile", c.profile), strings.NewReader(""), &out, &errs)
 		stdout = out.String()
-		c.t.Logf("status %d: %s", got, &errs)
+		c.t.Logf("exit status %d, stderr: %s", got, &errs)
 		return got == status && regexp.MustCompile(pattern).MatchString(errs.String())
 	})
 	return stdout
@@ -54,7 +54,7 @@ func TestRevocationsListRemainingProfiles(t *testing.T) {
 		"revoke", "user", "dev/bob", "--block", "--force", "-o", "json")
 
 	if !json.Valid([]byte(revoked)) || !json.Valid([]byte(blocked)) {
-		t.Errorf("standard output is not JSON:\n%s\n%s", revoked, blocked)
+		t.Errorf("standard output is not valid JSON, want the notes only on standard error:\n%s\n%s", revoked, blocked)
 	}
 }
 
@@ -83,7 +83,7 @@ func TestSearchAndProfileNotesDuringOutages(t *testing.T) {
 
 	csv := line.eventuallyNotes(0, "has no leader", "query", "audit", "admin/ci", "-o", "csv", "--timeout", "2s")
 	if !strings.Contains(csv, "admin.issue") || !strings.Contains(csv, "INCOMPLETE") {
-		t.Errorf("a search without a leader returned:\n%s", csv)
+		t.Errorf("want the search without a leader to contain admin.issue and INCOMPLETE, got:\n%s", csv)
 	}
 	line.eventuallyNotes(4, `profiles stay valid \(.*deploy`,
 		"revoke", "user", "dev/bob", "--block", "--force", "--timeout", "2s")

@@ -60,7 +60,7 @@ func (c *commandLine) startOnTerminal(ctx context.Context, args ...string) (_ *s
 		defer tty.Close()
 		args = append(args, "--profile", c.profile, "--timeout", patience.String())
 		if status := run(ctx, args, strings.NewReader(""), tty, c.t.Output()); status != 0 {
-			c.t.Errorf("iapmesh %s: status %d", strings.Join(args, " "), status)
+			c.t.Errorf("iapmesh %s: exit status = %d, want 0", strings.Join(args, " "), status)
 		}
 	}()
 
@@ -96,7 +96,7 @@ func TestQueryAuditOnTerminal(t *testing.T) {
 
 	changes := line.onTerminal("query", "audit", "--kind", "change")
 	if !regexp.MustCompile(`(?s)Blocked ana@example.com.* Done .*Revoked key edge`).MatchString(changes) {
-		t.Error("the table does not describe the changes in sentences")
+		t.Error("the table does not describe the changes in sentences, want \"Blocked ana@example.com\" and \"Revoked key edge\"")
 	}
 
 	piped, _ := line.run("query", "audit", "--route", "echo", "--kind", "outcome")
@@ -121,7 +121,7 @@ func TestQueryAuditOnTerminal(t *testing.T) {
 	decisions, _ := line.run("query", "audit", "--route", "echo", "--kind", "decision")
 	table := line.onTerminal("query", "audit", "--route", "echo")
 	if got, want := strings.Count(table, " GET "), strings.Count(decisions, "\n"); got != want {
-		t.Errorf("the table has %d rows for %d requests", got, want)
+		t.Errorf("the table has %d rows, want one for each of the %d requests", got, want)
 	}
 
 	// The other formats do not depend on the terminal, and -o wide is what a pipe gets by default.
@@ -156,7 +156,7 @@ func TestRevokeKeyOnTerminalStatesCascadeOnce(t *testing.T) {
 
 	piped, _ := line.run("revoke", "key", "edge", "--cascade", "keep", "--dry-run")
 	if n := strings.Count(piped, " (edge), cascade keep"); n != 2 {
-		t.Errorf("a pipe gets %d lines about keys, want 2:\n%s", n, piped)
+		t.Errorf("piped output has %d lines about keys, want 2:\n%s", n, piped)
 	}
 
 	got := line.onTerminal("revoke", "key", "edge", "--cascade", "keep")

@@ -35,7 +35,8 @@ func TestAWebhookWarnsUntilItWorks(t *testing.T) {
 	says := func(wantExit int, text string, args ...string) {
 		t.Helper()
 		if out, exit := s.run(args...); exit != wantExit || !strings.Contains(out, text) || strings.Contains(out, "T0PSECRET") {
-			t.Fatalf("%q: exit %d, want %d and %q:\n%s", args, exit, wantExit, text, out)
+			t.Fatalf("iapmesh %q: exit status = %d, want %d and %q without the secret URL:\n%s",
+				args, exit, wantExit, text, out)
 		}
 	}
 

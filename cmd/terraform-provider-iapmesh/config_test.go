@@ -101,7 +101,7 @@ func TestConfigInput(t *testing.T) {
 				got = diags[0].Summary() + ": " + diags[0].Detail()
 			}
 			if !strings.Contains(got, tc.want) || strings.Contains(got, "s3cret") {
-				t.Errorf("got %.500q, want %q and no secret", got, tc.want)
+				t.Errorf("readInput result = %.500q, want it to contain %q and no secret", got, tc.want)
 			}
 		})
 	}
@@ -137,7 +137,7 @@ func TestConfigRefreshKeepsSpelling(t *testing.T) {
 			got, same, err := newKindSchemas().refresh(storedDocument(t, fmt.Sprintf(inMesh, tc.title), ""),
 				hclOf(t, fmt.Sprintf(written, "Caf\u00e9")))
 			if want := hclOf(t, fmt.Sprintf(written, tc.want)); err != nil || same != tc.same || !got.Equal(want) {
-				t.Errorf("got %v, %t, %v; want %v, %t", got, same, err, want, tc.same)
+				t.Errorf("refresh = %v, same = %t, error %v; want %v, same = %t", got, same, err, want, tc.same)
 			}
 		})
 	}
@@ -174,7 +174,8 @@ func TestConfigDeletesOnlyItsOwn(t *testing.T) {
 			}
 			_, released := req.released[doc.Ref()]
 			if got := slices.Contains(req.Delete, "Zone/a"); got != tc.deletes || released == tc.deletes {
-				t.Errorf("deletes: %t, warns: %t; want to delete: %t", got, released, tc.deletes)
+				t.Errorf("deletes = %t, releases with a warning = %t; want deletes = %t, and a release otherwise",
+					got, released, tc.deletes)
 			}
 		})
 	}
@@ -190,7 +191,7 @@ func TestConfigWarnsOfValuesWithoutEffect(t *testing.T) {
 	var diags diag.Diagnostics
 	readInput(newKindSchemas(), config, &diags).checkDocuments(&diags)
 	if len(diags) != 1 || diags.HasError() || strings.Count(diags[0].Detail(), "Route/") != 2 {
-		t.Errorf("got %v, want one warning about both routes", diags)
+		t.Errorf("diagnostics = %v, want one warning about both routes", diags)
 	}
 }
 
@@ -206,6 +207,6 @@ func TestConfigReportsAnInterruption(t *testing.T) {
 	r.commit(ctx, configChange{name: "main", input: new(configInput)}, &diags)
 
 	if errs := diags.Errors(); len(errs) != 1 || !strings.Contains(errs[0].Detail(), "was interrupted") {
-		t.Errorf("diagnostics: %v", diags)
+		t.Errorf("diagnostics = %v, want one error that says \"was interrupted\"", diags)
 	}
 }

@@ -13,9 +13,9 @@ func TestRefusalOfStoredCertificateDoesNotFailThePlan(t *testing.T) {
 	preview, refusal := configPreview{p: &previewer{}}, fault.New(fault.Invalid, "refused")
 
 	if !preview.isFinal(refusal, nil, false) {
-		t.Error("an ordinary refusal is not final")
+		t.Error("isFinal(ordinary Invalid error) = false, want true")
 	}
 	if preview.isFinal(fault.About(refusal, meshdiag.Secret.Ref("apps")), nil, false) {
-		t.Error("a refusal of a secret's value is final, although the plan may replace the value")
+		t.Error("isFinal(error about a secret's value) = true, want false because the plan may replace the value")
 	}
 }

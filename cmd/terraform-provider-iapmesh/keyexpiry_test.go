@@ -50,7 +50,7 @@ func TestPlanWarnsAboutExpiringKeys(t *testing.T) {
 			got += d.Summary()
 		}
 		if got != tc.want {
-			t.Errorf("%s: got %q, want %q", name, got, tc.want)
+			t.Errorf("%s: warning = %q, want %q", name, got, tc.want)
 		}
 	}
 }

@@ -36,7 +36,7 @@ func TestStaleNodesText(t *testing.T) {
 			m := &keyModel{Grants: []string{"proxy", "aggregator"}}
 			tc.edit(m)
 			if got := m.staleNodesText(nodes); !strings.Contains(got, tc.want) || tc.want == "" && got != "" {
-				t.Errorf("got %q, want %q", got, tc.want)
+				t.Errorf("staleNodesText = %q, want it to contain %q (or be empty if that is empty)", got, tc.want)
 			}
 		})
 	}

@@ -18,7 +18,7 @@ func TestNoArgumentHasATypeWithKeys(t *testing.T) {
 	all, err := providerserver.NewProtocol6(iapmesh{})().GetProviderSchema(t.Context(),
 		&tfprotov6.GetProviderSchemaRequest{})
 	if err != nil || len(all.Diagnostics) > 0 {
-		t.Fatal(err, all.Diagnostics)
+		t.Fatalf("GetProviderSchema: error %v, diagnostics %v; want neither", err, all.Diagnostics)
 	}
 
 	for _, schemas := range []map[string]*tfprotov6.Schema{
@@ -27,7 +27,7 @@ func TestNoArgumentHasATypeWithKeys(t *testing.T) {
 		for name, s := range schemas {
 			for _, a := range s.Block.Attributes {
 				if (a.Required || a.Optional) && strings.Contains(a.ValueType().String(), "tftypes.Object") {
-					t.Errorf("%s: %s", name, a.Name)
+					t.Errorf("%s: argument %s has an object type, so Terraform would drop misspelled keys", name, a.Name)
 				}
 			}
 		}
@@ -71,7 +71,8 @@ func TestEveryObjectRefusesAnUnknownKey(t *testing.T) {
 					c.value(v, typeOf(a), keysOf(a), name)
 					if !slices.ContainsFunc(c.problems,
 						func(p error) bool { return strings.HasPrefix(p.Error(), path+`: unknown key "typo"`) }) {
-						t.Errorf("%s: %s, known %v: got %q", kind, path, v.IsKnown(), c.problems)
+						t.Errorf("%s: typo in %s (value known = %v): problems = %q, want an unknown key error",
+							kind, path, v.IsKnown(), c.problems)
 					}
 				}
 			}
@@ -79,7 +80,7 @@ func TestEveryObjectRefusesAnUnknownKey(t *testing.T) {
 	}
 
 	if objects == 0 {
-		t.Error("found no object")
+		t.Error("the schemas contain no object attributes, want at least one to check")
 	}
 }
 
@@ -101,7 +102,8 @@ func TestValuesAreConvertedAsByTerraform(t *testing.T) {
 		var c converter
 		got := c.value(tc.from, tc.want.Type(), nil, "x")
 		if !got.Equal(tc.want) || len(c.problems) > 0 != tc.want.IsNull() {
-			t.Errorf("%v: got %v and %q, want %v", tc.from, got, c.problems, tc.want)
+			t.Errorf("convert %v = %v with problems %q, want %v (with problems only if null)",
+				tc.from, got, c.problems, tc.want)
 		}
 	}
 }

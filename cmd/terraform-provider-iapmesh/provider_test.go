@@ -76,12 +76,12 @@ func TestAProfileThatExpires(t *testing.T) {
 			got := configure(t, time.Now().Add(tc.in))
 			if tc.text == "" {
 				if len(got) > 0 {
-					t.Errorf("got %v, want nothing", got)
+					t.Errorf("diagnostics = %v, want none", got)
 				}
 				return
 			}
 			if len(got) != 1 || got[0].Severity() != tc.severity || !strings.Contains(got[0].Detail(), tc.text) {
-				t.Errorf("got %v, want %v with %q", got, tc.severity, tc.text)
+				t.Errorf("diagnostics = %v, want one of severity %v that contains %q", got, tc.severity, tc.text)
 			}
 		})
 	}

@@ -95,7 +95,8 @@ func TestReferencesFollowARename(t *testing.T) {
 				t.Errorf("rename %s, in %s (-want +got):\n%s", target, doc.Ref(), diff)
 			}
 			if refers := refersTo(doc, target); refers != (want[i].Hash != doc.Hash) {
-				t.Errorf("refersTo(%s, %s) = %t", doc.Ref(), target, refers)
+				t.Errorf("refersTo(%s, %s) = %t, want true if and only if the rename changes the document",
+					doc.Ref(), target, refers)
 			}
 		}
 	}
@@ -125,7 +126,8 @@ func TestReferencesFollowOnlyIfRulesKeepTheirMeaning(t *testing.T) {
 			after: parse("{kind: Zone, name: new" + tc.after + "}")[0]}
 		followers, obstacle := rename.followers(now)
 		if (len(followers) == 1) != (tc.obstacle == "") || !strings.Contains(obstacle, tc.obstacle) {
-			t.Errorf("%s: %d followers, obstacle %q, want %q", name, len(followers), obstacle, tc.obstacle)
+			t.Errorf("%s: %d documents follow the rename, obstacle = %q; want obstacle %q, and one document only if there is no obstacle",
+				name, len(followers), obstacle, tc.obstacle)
 		}
 	}
 }

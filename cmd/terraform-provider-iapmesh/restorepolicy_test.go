@@ -56,7 +56,7 @@ func TestRewrittenForbidNamesNothingThatIsGone(t *testing.T) {
 				want = cedarOf(statementsOf(must.Get(policyOf("p", "forbid "+tc.want+";")))[0])
 			}
 			if got := strings.TrimSpace(cedarSource(must.Get(r.rewritten()))); got != want {
-				t.Errorf("got:\n%s\nwant:\n%s", got, want)
+				t.Errorf("rewritten Cedar:\n%s\nwant:\n%s", got, want)
 			}
 		})
 	}

@@ -31,13 +31,13 @@ func TestShownWarnings(t *testing.T) {
 
 			planner := &shownWarnings{file: file, command: "apply"}
 			if len(planner.filter("prod", []*tfprotov6.Diagnostic{{Severity: warning, Detail: "a\n\nb"}})) != 1 {
-				t.Fatal("the first process dropped its warning")
+				t.Fatal("filter dropped a warning that has not been shown yet, want it kept")
 			}
 
 			applier := &shownWarnings{file: file, command: tc.command}
 			got := applier.filter(tc.scope, []*tfprotov6.Diagnostic{{Severity: tc.severity, Detail: tc.detail}})
 			if kept := len(got) == 1; kept != tc.wantKept {
-				t.Errorf("kept = %t, want %t", kept, tc.wantKept)
+				t.Errorf("diagnostic kept = %t, want %t", kept, tc.wantKept)
 			}
 		})
 	}
@@ -47,6 +47,6 @@ func TestProcessStart(t *testing.T) {
 	t.Parallel()
 	own, first := processStart(os.Getpid()), processStart(1)
 	if own == "" || own == first || own != processStart(os.Getpid()) {
-		t.Errorf("processStart = %q, want a stable value other than the first process's %q", own, first)
+		t.Errorf("processStart = %q, want a stable, non-empty value that differs from PID 1's %q", own, first)
 	}
 }

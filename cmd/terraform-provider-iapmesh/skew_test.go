@@ -20,7 +20,8 @@ func TestChangesLeaveUnreadableResourcesIntact(t *testing.T) {
 		c := change{before: parse("{kind: Zone, name: " + names[0] + "}")[0],
 			after: parse("{kind: Zone, name: " + names[1] + "}")[0]}
 		if err := c.checkUnreadable(now); (err != nil) != refused {
-			t.Errorf("from %s to %s: %v, want refused = %t", names[0], names[1], err, refused)
+			t.Errorf("change from Zone/%s to Zone/%s: checkUnreadable = %v, want refused = %t",
+				names[0], names[1], err, refused)
 		}
 	}
 }

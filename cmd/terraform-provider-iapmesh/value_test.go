@@ -17,7 +17,7 @@ func TestSchemas(t *testing.T) {
 	for _, kind := range resource.Kinds() {
 		s := schemaOf(kind)
 		if diags := withDynamic(s).ValidateImplementation(context.Background()); diags.HasError() {
-			t.Errorf("%s: %v", kind, diags)
+			t.Errorf("%s: schema is invalid: %v", kind, diags)
 		}
 		for name, a := range s.Attributes {
 			if _, group := a.(schema.SingleNestedAttribute); a.GetMarkdownDescription() == "" && !group {
@@ -29,13 +29,13 @@ func TestSchemas(t *testing.T) {
 	route := schemaOf("Route")
 	for name, required := range map[string]bool{"hosts": true, "name": true, "upstreams": false, "allow": false} {
 		if route.Attributes[name].IsRequired() != required {
-			t.Errorf("Route: %s: required is %v", name, !required)
+			t.Errorf("Route.%s: required = %v, want %v", name, !required, required)
 		}
 	}
 
 	allow, ok := route.Attributes["allow"].(schema.ListNestedAttribute)
 	if !ok || !strings.Contains(allow.NestedObject.Attributes["groups"].GetMarkdownDescription(), "<provider>/<group>") {
-		t.Errorf("Route: allow is %v", allow)
+		t.Errorf("Route.allow = %v, want a nested list whose groups description mentions <provider>/<group>", allow)
 	}
 }
 
@@ -67,11 +67,11 @@ func TestTextStaysAsItIs(t *testing.T) {
 
 		doc, err := documentOf("Policy", value(t, "Policy", string(text)))
 		if err != nil {
-			t.Errorf("%q: %v", want, err)
+			t.Errorf("documentOf with Cedar text %q: %v", want, err)
 			continue
 		}
 		if p, ok := doc.Spec.(*resource.Policy); !ok || p.Cedar != want {
-			t.Errorf("%q became %q", want, p.Cedar)
+			t.Errorf("Cedar text %q became %q, want it unchanged", want, p.Cedar)
 		}
 	}
 }
@@ -109,7 +109,7 @@ func TestAPlanShowsOnlyWhatChanges(t *testing.T) {
 			got, _ := c.settle(plan, plan, state)
 			got, _ = c.typed(got)
 			if want := value(t, "Route", tc.want); !got.Equal(want) {
-				t.Errorf("got %v, want %v", got, want)
+				t.Errorf("planned value = %v, want %v", got, want)
 			}
 		})
 	}
@@ -142,7 +142,7 @@ func TestWhatIsReadIsSpelledLikeTheState(t *testing.T) {
 				t.Fatal(err)
 			}
 			if want := value(t, "Route", tc.want); !got.Equal(want) {
-				t.Errorf("got %v, want %v", got, want)
+				t.Errorf("refreshed value = %v, want %v", got, want)
 			}
 		})
 	}
@@ -152,7 +152,7 @@ func TestAFieldOfANewerMeshIsNamed(t *testing.T) {
 	t.Parallel()
 	_, err := valueOf(schemaOf("Zone").Type().TerraformType(t.Context()), map[string]any{"kind": "Zone", "shape": "x"})
 	if err == nil || !strings.Contains(err.Error(), `"shape"`) {
-		t.Errorf("got %v", err)
+		t.Errorf("valueOf with an unknown field: got error %v, want one that names \"shape\"", err)
 	}
 }
 
@@ -160,12 +160,12 @@ func TestToolsNeedMCP(t *testing.T) {
 	t.Parallel()
 	tools := strings.Replace(route, `"anyone": true`, `"anyone": true, "tools": ["get_*"]`, 1)
 	if _, err := documentOf("Route", value(t, "Route", tools)); err == nil || !strings.Contains(err.Error(), "mcp") {
-		t.Errorf("without mcp: %v", err)
+		t.Errorf("tools without mcp: got error %v, want one that mentions mcp", err)
 	}
 
 	doc, err := documentOf("Route", value(t, "Route", strings.Replace(tools, "{", `{"mcp": {}, `, 1)))
 	if err != nil || !strings.Contains(string(doc.JSON), `"tools":["get_*"]`) {
-		t.Errorf("%s, %v", doc.JSON, err)
+		t.Errorf("tools with mcp: document = %s, error %v; want the tools in the document", doc.JSON, err)
 	}
 }
 
@@ -177,11 +177,11 @@ func TestRateIsText(t *testing.T) {
 
 	doc, err := documentOf("Route", with("60/m"))
 	if err != nil || !strings.Contains(string(doc.JSON), `"rate":"60/m"`) {
-		t.Errorf("%s, %v", doc.JSON, err)
+		t.Errorf("rate 60/m: document = %s, error %v; want the rate unchanged in the document", doc.JSON, err)
 	}
 
 	if _, err := documentOf("Route", with("60")); err == nil || !strings.Contains(err.Error(), "such as 60/m") {
-		t.Errorf("without a unit: %v", err)
+		t.Errorf("rate without a unit: got error %v, want the hint \"such as 60/m\"", err)
 	}
 }
 
@@ -198,12 +198,12 @@ func TestStepUpAndDeviceAttributes(t *testing.T) {
 	} {
 		doc, err := documentOf(kind, value(t, kind, tc.text))
 		if err != nil || !strings.Contains(string(doc.JSON), tc.want) {
-			t.Errorf("%s: %s, %v", kind, doc.JSON, err)
+			t.Errorf("%s: document = %s, error %v; want it to contain %s", kind, doc.JSON, err, tc.want)
 		}
 	}
 
 	_, err := documentOf("DeviceAuthority", value(t, "DeviceAuthority", `{"name": "laptops", "ca": "ca.pem"}`))
 	if err == nil || !strings.Contains(err.Error(), "ca: ") {
-		t.Errorf("a path as ca: %v", err)
+		t.Errorf("file path as ca: got error %v, want one about the ca field", err)
 	}
 }

@@ -23,7 +23,8 @@ func TestWideningsAreClassifiedByCode(t *testing.T) {
 
 	if !slices.Equal(public, []string{"Route/wiki", "example.com/admin"}) ||
 		!slices.Equal(texts, []string{"a", "b", "c", "d"}) {
-		t.Errorf("public: %q, texts: %q", public, texts)
+		t.Errorf("widenings: public = %q, texts = %q; want Route/wiki and example.com/admin, and the texts a to d",
+			public, texts)
 	}
 }
 
@@ -40,7 +41,7 @@ func TestSideEffectsHaveTheirOwnHeading(t *testing.T) {
 
 		want := tfdiag.Diagnostics{tfdiag.NewWarningDiagnostic("Side effects of the change to Route/wiki", "text")}
 		if !planned.Equal(want) || !deleted.Equal(want) {
-			t.Errorf("%s: the plan shows %v, and a deletion %v", code, planned, deleted)
+			t.Errorf("%s: plan diagnostics = %v, deletion diagnostics = %v; want %v for both", code, planned, deleted, want)
 		}
 	}
 }

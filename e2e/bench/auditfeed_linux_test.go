@@ -179,7 +179,7 @@ func checkpointEvery(t testing.TB) time.Duration {
 	t.Helper()
 	every, err := time.ParseDuration(cmp.Or(os.Getenv("IAPMESH_AUDIT_CHECKPOINT"), "1s"))
 	if err != nil || every < time.Second || every > time.Minute {
-		t.Fatal("CHECKPOINT: want a time from 1s to 1m")
+		t.Fatal("invalid CHECKPOINT (IAPMESH_AUDIT_CHECKPOINT): want a duration from 1s to 1m")
 	}
 	return every
 }
@@ -200,7 +200,7 @@ func (c *company) feed(records int) (size float64) {
 	defer func() {
 		stop()
 		if err := running.Wait(); err != nil {
-			c.T.Error(err)
+			c.T.Errorf("run the spools and shippers: %v", err)
 		}
 	}()
 
@@ -211,7 +211,7 @@ func (c *company) feed(records int) (size float64) {
 	checkpoint := func(mayHold uint64) {
 		for _, s := range spools {
 			<-s.Hasten()
-			harness.Eventually(c.T, harness.ReadyWithin, "the aggregator takes records", func() error {
+			harness.Eventually(c.T, harness.ReadyWithin, "the aggregator has drained the spool", func() error {
 				if n := s.Depth(); n > mayHold {
 					return fmt.Errorf("%d wait", n)
 				}

@@ -220,7 +220,7 @@ func recordsIn(t testing.TB, out string) (all []audit.Record) {
 	for line := range strings.Lines(out) {
 		var r struct{ Record audit.Record }
 		if err := json.Unmarshal([]byte(line), &r); err != nil {
-			t.Fatalf("audit query: %v: %s", err, line)
+			t.Fatalf("parse the output of audit query: %v: %s", err, line)
 		}
 		all = append(all, r.Record)
 	}
@@ -247,7 +247,7 @@ func (c *company) bodyOf(response *http.Response, err error) string {
 	defer response.Body.Close()
 	a, err := harness.ReadAnswer(response)
 	if err != nil || a.Status != http.StatusOK {
-		c.T.Fatalf("%s: status %d, %v: %s", a.URL, a.Status, err, harness.Tail(string(a.Body), 12))
+		c.T.Fatalf("GET %s: status = %d, error %v; want 200: %s", a.URL, a.Status, err, harness.Tail(string(a.Body), 12))
 	}
 	return string(a.Body)
 }
@@ -269,7 +269,7 @@ func (c *company) unconverted() float64 {
 	}
 
 	if c.Executable == harness.Binary(c.T) {
-		c.T.Fatal("the aggregator does not say how much waits to be converted")
+		c.T.Fatal("the aggregator does not export iapmesh_audit_aggregator_unconverted_bytes")
 	}
 	return 0
 }

@@ -37,12 +37,12 @@ func TestAuditScale(t *testing.T) {
 	for _, text := range strings.Fields(os.Getenv("IAPMESH_AUDIT_RECORDS")) {
 		n, err := strconv.Atoi(text)
 		if err != nil || n < 10_000 {
-			t.Fatalf("RECORDS has %q: want numbers from 10000", text)
+			t.Fatalf("invalid size %q in RECORDS (IAPMESH_AUDIT_RECORDS): want a number of at least 10000", text)
 		}
 		sizes = append(sizes, n)
 	}
 	if len(sizes) == 0 {
-		t.Skip("only make bench-audit runs it")
+		t.Skip("make bench-audit runs this test")
 	}
 
 	slices.Sort(sizes)
@@ -114,7 +114,8 @@ func compareStoring(t *testing.T, program string, atMost int) float64 {
 	all, archive := current.stored()
 	converted := 1 - (all-archive)/(size*float64(warmUp+turns*records))
 	if t.Logf("%.0f %% of the records are converted", 100*max(converted, 0)); records < atMost && converted < 0.9 {
-		t.Error("the turns do not show what it costs to convert")
+		t.Errorf("fraction of records converted = %v, want at least 0.9 so that the turns include the cost of conversion",
+			converted)
 	}
 	return harness.Median(ratios)
 }
@@ -209,7 +210,7 @@ func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 		t.Fatal(err)
 	}
 	if len(missed) > 0 {
-		t.Errorf("aims are missed: %s", strings.Join(missed, "; "))
+		t.Errorf("targets missed: %s", strings.Join(missed, "; "))
 	}
 }
 

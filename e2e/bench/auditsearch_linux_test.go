@@ -89,7 +89,7 @@ func (a *auditor) command(args ...string) (out string) {
 func (a *auditor) decode(out string, into any) {
 	a.T.Helper()
 	if err := json.Unmarshal([]byte(out), into); err != nil {
-		a.T.Fatalf("%v: %.500s", err, out)
+		a.T.Fatalf("parse the command's JSON output: %v: %.500s", err, out)
 	}
 }
 
@@ -128,8 +128,8 @@ func (a *auditor) query(limit int, fits func(request) bool, args ...string) {
 	}
 
 	if len(got) == 0 || !slices.Equal(got, want) {
-		a.T.Errorf("audit query %s: of %d records, %d were fed, want %d:\n%.400s\nwant\n%.400s", args, len(found),
-			len(got), len(want), strings.Join(got, " "), strings.Join(want, " "))
+		a.T.Errorf("audit query %s returned %d records, %d of them generated, want %d generated; request IDs:\n%.400s\nwant:\n%.400s",
+			args, len(found), len(got), len(want), strings.Join(got, " "), strings.Join(want, " "))
 	}
 }
 
@@ -178,7 +178,8 @@ func (a *auditor) explain(round int) {
 	out := a.command("explain", q.requestID())
 	if a.decode(out, &e); e.Record.RequestID != q.requestID() || e.Allowed == q.refused ||
 		e.Again.Result != access.Same {
-		a.T.Errorf("explain %+v: %s", q, out)
+		a.T.Errorf("explain %+v = %s, want the request's own ID and decision, and the same decision on re-evaluation",
+			q, out)
 	}
 }
 
@@ -232,8 +233,8 @@ func (a *auditor) diff(round int) {
 	want := min(access.RequestsDecided, 2+a.count(func(r request) bool { return r.route == 0 }))
 	if p := result.Access; p.Requests != want || len(p.Losses) == 0 || len(p.Losses[0].Users) == 0 ||
 		p.Losses[0].Users[0].Requests == 0 {
-		a.T.Errorf("diff has decided %d requests, want %d, and users who lose some: %s %s", p.Requests, want,
-			p.Headline, p.Notes)
+		a.T.Errorf("diff evaluated %d requests, want %d and users who lose access to some of them: %s %s",
+			p.Requests, want, p.Headline, p.Notes)
 	}
 }
 
@@ -272,7 +273,7 @@ func (a *auditor) page(path, heading string, fits func(request) bool, early func
 		most += 50 // node starts, the console sign-in and similar records
 	}
 	if n, err := strconv.Atoi(strings.ReplaceAll(figure[1], ",", "")); err != nil || n < least || n > most {
-		a.T.Errorf("%s says %q, want %d to %d", path, figure[0], least, most)
+		a.T.Errorf("%s shows %q, want a count from %d to %d", path, figure[0], least, most)
 	}
 	return text
 }
@@ -300,7 +301,7 @@ func (a *auditor) trafficPage(round int) {
 	a.measure(func() time.Duration {
 		text := a.bodyOf(a.browser.Get(a.T.Context(), "https://"+companyConsole+page.path))
 		if !strings.Contains(text, page.want) {
-			a.T.Errorf("%s lacks %q", page.path, page.want)
+			a.T.Errorf("page %s does not contain %q", page.path, page.want)
 		}
 		return 0
 	})

@@ -114,7 +114,7 @@ func distanceScenarios(rtt time.Duration) []distanceScenario {
 // PATHS='direct|mesh'`. OLD replaces the far proxy's binary, or the near one's with OLD_AT=near.
 func TestDistance(t *testing.T) {
 	if os.Getenv("IAPMESH_RTT") == "" {
-		t.Skip("only make bench-distance runs it")
+		t.Skip("make bench-distance runs this test")
 	}
 	rtt, err := time.ParseDuration(os.Getenv("IAPMESH_RTT"))
 	if err != nil || rtt < 10*time.Millisecond {
@@ -159,7 +159,7 @@ func selection(t *testing.T, variable string) *regexp.Regexp {
 	t.Helper()
 	r, err := regexp.Compile(os.Getenv("IAPMESH_" + variable))
 	if err != nil {
-		t.Fatalf("%s: %v", variable, err)
+		t.Fatalf("%s is not a valid regular expression: %v", variable, err)
 	}
 	return r
 }
@@ -187,7 +187,7 @@ func (l *distanceLab) measure(s distanceScenario, row distanceRow, paths []strin
 		for i, path := range batch {
 			name := fmt.Sprintf("%s/%s via %s", s.name, row.name, path)
 			if cells[i].err != nil {
-				l.T.Errorf("%s: %v", name, cells[i].err)
+				l.T.Errorf("measure %s: %v", name, cells[i].err)
 			} else {
 				l.T.Logf("%s: %.2f, CPU %.0f %% busy", name, cells[i].values, 100*cells[i].busy)
 			}

@@ -36,7 +36,7 @@ func (l *distanceLab) startMesh() {
 	if old != "" {
 		for name := range strings.SplitSeq(cmp.Or(os.Getenv("IAPMESH_OLD_AT"), "far"), ",") {
 			if l.network.Host(name) == nil {
-				l.T.Fatalf("OLD_AT has %q: want near, far, site or control, separated by commas", name)
+				l.T.Fatalf("invalid node %q in OLD_AT: want near, far, site or control, separated by commas", name)
 			}
 			l.Named(name).Program = old
 		}

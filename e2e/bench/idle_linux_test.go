@@ -33,13 +33,13 @@ const (
 func TestIdleTraffic(t *testing.T) {
 	sizes := strings.Fields(os.Getenv("IAPMESH_PROXIES"))
 	if len(sizes) == 0 {
-		t.Skip("only make bench-idle runs it")
+		t.Skip("make bench-idle runs this test")
 	}
 
 	for _, size := range sizes {
 		proxies, err := strconv.Atoi(size)
 		if err != nil || proxies < 1 || proxies > 200 {
-			t.Fatalf("PROXIES has %q: want numbers from 1 to 200", size)
+			t.Fatalf("invalid size %q in PROXIES: want a number from 1 to 200", size)
 		}
 
 		t.Run(size, func(t *testing.T) {
@@ -172,7 +172,7 @@ func (l *idleLab) startMesh() {
 func (l *idleLab) checkStatus() {
 	status := must.Get(l.Status())
 	if slices.ContainsFunc(status.Nodes, func(n *iapmeshv1.NodeStatus) bool { return !n.Live }) {
-		l.T.Errorf("a node is down: %v", status.Warnings)
+		l.T.Errorf("a node is not live, want all nodes live; warnings: %v", status.Warnings)
 	}
 
 	for _, link := range status.GetLinks().GetLinks() {

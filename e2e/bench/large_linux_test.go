@@ -32,7 +32,7 @@ func TestLargeMesh(t *testing.T) {
 		least = min(least, join.bytes)
 	}
 	if least > 4000 {
-		t.Errorf("a join sends %.0f bytes to another proxy", least)
+		t.Errorf("a join sent %.0f bytes to another proxy, want at most 4000", least)
 	}
 
 	departure, err := m.repeat("departure", 1, m.leaveOne)
@@ -47,11 +47,11 @@ func TestLargeMesh(t *testing.T) {
 	// Without batching, each key takes three commits. A slow machine makes more batches, because they are
 	// flushed on a timer.
 	if rotation.commits > size {
-		t.Errorf("the rotation of %d session keys took %.0f commits", size, rotation.commits)
+		t.Errorf("rotating %d session keys took %.0f commits, want at most one per key", size, rotation.commits)
 	}
 	// The benchmark checks the target of 250 bytes. Here, a slow machine can add the records of late nodes.
 	if perKey := rotation.bytes / size; perKey > 600 {
-		t.Errorf("the rotation sent a proxy %.0f bytes for each session key", perKey)
+		t.Errorf("the rotation sent a proxy %.0f bytes per session key, want at most 600", perKey)
 	}
 
 	killed, err := m.killLeader()

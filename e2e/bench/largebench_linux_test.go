@@ -66,7 +66,7 @@ type largeBench struct {
 // the CA. Not shown for session keys, because 0.6 does not finish that rotation.
 func TestLargeMeshCosts(t *testing.T) {
 	if os.Getenv("IAPMESH_NODES") == "" {
-		t.Skip("make bench-mesh runs this")
+		t.Skip("make bench-mesh runs this test")
 	}
 
 	size, err := strconv.Atoi(os.Getenv("IAPMESH_NODES"))
@@ -75,7 +75,7 @@ func TestLargeMeshCosts(t *testing.T) {
 	}
 	rows, err := regexp.Compile(os.Getenv("IAPMESH_ROWS"))
 	if err != nil {
-		t.Fatalf("ROWS: %v", err)
+		t.Fatalf("ROWS is not a valid regular expression: %v", err)
 	}
 	if !harness.InOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
 		return
@@ -121,7 +121,7 @@ func TestLargeMeshCosts(t *testing.T) {
 	sent, failed := b.visitors.count()
 	b.result("all requests of users that failed", fmt.Sprintf("%d of %d", failed, sent), "0", failed == 0)
 	if err := b.visitors.failed(); err != nil {
-		t.Error(err)
+		t.Errorf("user requests failed during the benchmark: %v", err)
 	}
 	b.row("departure", b.measureDepartureAlone)
 }

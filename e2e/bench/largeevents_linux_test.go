@@ -69,7 +69,7 @@ func (m *largeMesh) revokeUser() func() error {
 // leader waits for a leader and returns it.
 func (m *largeMesh) leader() (leader *harness.MixedNode) {
 	m.T.Helper()
-	harness.Eventually(m.T, m.patience, "a control node leads", func() error {
+	harness.Eventually(m.T, m.patience, "the mesh has a leader", func() error {
 		id := newest(m.hollowNodes()).Leader
 		if id == "" {
 			status, err := m.Status()

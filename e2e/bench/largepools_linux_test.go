@@ -77,7 +77,7 @@ func (m *largeMesh) startPool(i int) *hollowPool {
 		_ = cmd.Wait()         // the error only reports the kill signal
 		harness.Healthy(m.T, out.String())
 		if m.T.Failed() {
-			m.T.Logf("the last of what %s printed:\n%s", p.name, harness.Tail(out.String(), 20))
+			m.T.Logf("last output of %s:\n%s", p.name, harness.Tail(out.String(), 20))
 		}
 	})
 
@@ -252,7 +252,7 @@ func (m *largeMesh) hollowNodes() (all []hollow.Status) {
 	for _, p := range m.pools {
 		var some []hollow.Status
 		if err := p.Call("Hollow.Statuses", Nothing(false), &some); err != nil {
-			m.T.Fatalf("%s: %v", p.name, err)
+			m.T.Fatalf("get the statuses from %s: %v", p.name, err)
 		}
 		all = append(all, some...)
 	}

@@ -26,7 +26,7 @@ import (
 // simultaneous start nor user traffic.
 func TestLargeMeshSites(t *testing.T) {
 	if os.Getenv("IAPMESH_SITES") == "" {
-		t.Skip("make bench-mesh SITES=2000 NODES=3000 runs this")
+		t.Skip("make bench-mesh SITES=2000 NODES=3000 runs this test")
 	}
 
 	sites, err := strconv.Atoi(os.Getenv("IAPMESH_SITES"))
@@ -115,7 +115,8 @@ func (m *largeMesh) countPoolByPool(sites map[netip.Addr]bool) (sum connections)
 		}
 
 		if c.all < 2*running {
-			m.T.Fatalf("%d nodes have only %s: each needs a control node and the aggregator", running, c)
+			m.T.Fatalf("%d nodes have only %s, want at least two each: one to a control node and one to the aggregator",
+				running, c)
 		}
 		m.say("  %s, with %d nodes: %s", pool.name, running, c)
 		sum = sum.plus(c)
@@ -144,7 +145,7 @@ func (m *largeMesh) connectSites(addresses map[netip.Addr]bool, after time.Durat
 		c, err = countConnections(addresses)
 		return err
 	}); err != nil {
-		m.T.Fatal(err)
+		m.T.Fatalf("count the sites' connections: %v", err)
 	}
 	return c
 }
@@ -240,7 +241,7 @@ func (m *largeMesh) hasFewConnectionsToSites() {
 			_, err := m.visitors.signedIn[i].Asks(client, http.MethodPost, "/"+siteRegion(0), http.StatusNoContent)
 			return err
 		}); err != nil {
-			m.T.Error(err)
+			m.T.Errorf("request through a site: %v", err)
 		}
 	}
 
@@ -248,7 +249,7 @@ func (m *largeMesh) hasFewConnectionsToSites() {
 	// Each site has two connections to each of 16 relays, and a few of its own. Two connections to every proxy
 	// would be 400.
 	if c.ofSites < sites*16 || c.ofSites > sites*60 {
-		m.T.Errorf("%d sites have %d connections", sites, c.ofSites)
+		m.T.Errorf("%d sites have %d connections, want 16 to 60 per site", sites, c.ofSites)
 	}
 }
 

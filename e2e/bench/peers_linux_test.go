@@ -47,7 +47,7 @@ import (
 // missed, and some runs miss the budget for WebSockets.
 func TestPeers(t *testing.T) {
 	if os.Getenv("IAPMESH_PEERS") == "" {
-		t.Skip("only make bench-peers runs it")
+		t.Skip("make bench-peers runs this test")
 	}
 
 	turns, err := strconv.Atoi(cmp.Or(os.Getenv("IAPMESH_TURNS"), "36"))
@@ -56,7 +56,7 @@ func TestPeers(t *testing.T) {
 	}
 	length, err := time.ParseDuration(cmp.Or(os.Getenv("IAPMESH_TURN"), "200ms"))
 	if err != nil {
-		t.Fatalf("TURN: %v", err)
+		t.Fatalf("TURN is not a valid duration: %v", err)
 	}
 
 	needsProgram(t, "h2load", "Debian's nghttp2-client")
@@ -99,7 +99,7 @@ func TestPeers(t *testing.T) {
 				m.load.run(warmUp)
 				all = append(all, m)
 			}
-			t.Log("the turns begin")
+			t.Log("warm-up finished; starting the measured turns")
 			takeTurns(t, all, turns, length)
 			printFigures(t, table, l.name, all)
 			printCounts(table, l.name, all)

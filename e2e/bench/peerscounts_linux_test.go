@@ -83,7 +83,7 @@ func readCounter(t testing.TB, lines, key string) float64 {
 	text, _, _ := strings.Cut(rest, "\n")
 	value, err := strconv.ParseFloat(text, 64)
 	if err != nil {
-		t.Fatalf("read %s: %v", key, err)
+		t.Fatalf("parse the counter %s: %v", key, err)
 	}
 	return value
 }

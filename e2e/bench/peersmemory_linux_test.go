@@ -25,7 +25,7 @@ func measureMemory(t *testing.T, table io.Writer, peers []*peer) {
 				wg.Go(func() {
 					for i := k*n + part; i < (k+1)*n; i += 8 {
 						if err := f(i, p); err != nil {
-							t.Errorf("%s: %v", p.name, err)
+							t.Errorf("open a connection through %s: %v", p.name, err)
 							return
 						}
 					}

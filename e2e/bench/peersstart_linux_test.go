@@ -70,7 +70,7 @@ func startPeers(t *testing.T, list string, app application) []*peer {
 		peers[i] = nodeAsPeer(m, app, durable)
 	}
 	if m == nil {
-		t.Fatal("PEERS names no node: the others need its certificate")
+		t.Fatal("PEERS must include an iapmesh node, because the other proxies use its certificate")
 	}
 
 	for i, name := range names {
@@ -297,7 +297,7 @@ func startReverseProxy(m *harness.DevMesh, app application) *peer {
 // its address, its certificate, and the application's address.
 func TestBareReverseProxy(t *testing.T) {
 	if os.Getenv("IAPMESH_PEERS") == "" || flag.NArg() != 1 {
-		t.Skip("only TestPeers runs it")
+		t.Skip("only TestPeers runs this helper process")
 	}
 
 	text, err := os.ReadFile(flag.Arg(0))

@@ -109,7 +109,7 @@ func (m *measured) count(t *testing.T) {
 	}
 
 	if len(m.latency) == 0 {
-		t.Fatalf("%s answered nothing", m.name)
+		t.Fatalf("%s completed no requests within its turns", m.name)
 	}
 	slices.Sort(m.latency)
 }
@@ -173,14 +173,14 @@ func (p *peer) h2load(t *testing.T, args ...string) peerLoad {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait() // the error only reports the kill signal
 		if cmd.ProcessState.Exited() {
-			t.Errorf("%s: h2load ended early: %s", p.name, out)
+			t.Errorf("%s: h2load exited early: %s", p.name, out)
 		}
 	})
 	t.Cleanup(kill)
 
 	send := func(s syscall.Signal) {
 		if err := cmd.Process.Signal(s); err != nil {
-			t.Fatalf("%s: h2load: %v: %s", p.name, err, out)
+			t.Fatalf("%s: signal h2load: %v: %s", p.name, err, out)
 		}
 	}
 	run := func(d time.Duration) {
@@ -199,7 +199,7 @@ func (p *peer) h2load(t *testing.T, args ...string) peerLoad {
 		for line := range strings.Lines(string(text)) {
 			var start, status, took int64
 			if _, err := fmt.Sscan(line, &start, &status, &took); err != nil || status != http.StatusOK {
-				t.Fatalf("%s: h2load recorded %q: %v", p.name, line, err)
+				t.Fatalf("%s: h2load logged %q (parse error %v), want status 200", p.name, line, err)
 			}
 			all = append(all, answered{time.UnixMicro(start + took), time.Duration(took) * time.Microsecond})
 		}
@@ -224,7 +224,7 @@ func (p *peer) connects(t *testing.T) peerLoad {
 						c.Close()
 					}
 					if err != nil {
-						t.Errorf("%s: %v", p.name, err)
+						t.Errorf("request through %s on a new connection: %v", p.name, err)
 						return
 					}
 					mu.Lock()

@@ -46,7 +46,7 @@ func printCachedToken(t testing.TB, program, config, godebug string) (cpu time.D
 	cmd.Stderr = &trace
 
 	if out, err := cmd.Output(); err != nil || string(out) != "cached\n" {
-		t.Fatalf("%s printed %q: %v\n%s", cmd, out, err, &trace)
+		t.Fatalf("%s printed %q, error %v; want the cached token\n%s", cmd, out, err, &trace)
 	}
 	return cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime(), trace.String()
 }
@@ -75,7 +75,7 @@ func TestCLIStartupBudget(t *testing.T) {
 	}
 
 	if strings.Contains(trace, "gc 1 @") {
-		t.Error("the command ran a garbage collection: see cmd/iapmesh/internal/startupgc")
+		t.Error("iapmesh token ran a garbage collection, want none: see cmd/iapmesh/internal/startupgc")
 	}
 }
 

@@ -41,7 +41,7 @@ func (b *userBench) failOver() {
 	var scim sync.WaitGroup
 	defer scim.Wait()
 	scim.Go(func() {
-		harness.Eventually(b.T, harness.ReadyWithin, "SCIM is answered", func() error { return b.deactivate(leaver) })
+		harness.Eventually(b.T, harness.ReadyWithin, "the new leader accepts the SCIM deactivation", func() error { return b.deactivate(leaver) })
 		answered = sampleCPU(followers)
 	})
 

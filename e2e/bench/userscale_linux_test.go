@@ -59,12 +59,12 @@ func TestUserScale(t *testing.T) {
 	for _, text := range strings.Fields(os.Getenv("IAPMESH_USERS")) {
 		n, err := strconv.Atoi(text)
 		if err != nil || n < 1000 {
-			t.Fatalf("USERS has %q: want numbers from 1000", text)
+			t.Fatalf("invalid size %q in USERS: want a number of at least 1000", text)
 		}
 		sizes = append(sizes, n)
 	}
 	if len(sizes) == 0 {
-		t.Skip("only make bench-users runs it")
+		t.Skip("make bench-users runs this test")
 	}
 	slices.Sort(sizes)
 	rows := must.Get(regexp.Compile(os.Getenv("IAPMESH_ROWS")))
@@ -163,7 +163,7 @@ func startUserBench(t *testing.T, users int) *userBench {
 	b.control.Start(harness.Binary(t))
 	b.IsHealthy()
 	b.prints(seededEmail(0), "get", "sessions", seededEmail(0))
-	harness.Eventually(t, harness.ReadyWithin, "the leader takes a deactivation", func() error { return b.deactivate(users - 1) })
+	harness.Eventually(t, harness.ReadyWithin, "the leader accepts a SCIM deactivation", func() error { return b.deactivate(users - 1) })
 
 	b.add(userFigure{name: "start of the leader, ms", target: targetStart, value: b.control.CPU().Seconds() * 1000})
 	b.memory("after its start", "VmRSS")
@@ -255,7 +255,8 @@ func (b *userBench) askAboutOneUser() {
 func (b *userBench) hasNoSession(user int) {
 	b.T.Helper()
 	if _, err := b.Try("get", "sessions", seededEmail(user)); !strings.Contains(fmt.Sprint(err), "no session") {
-		b.T.Fatalf("the session of %s has not ended: %v", seededEmail(user), err)
+		b.T.Fatalf("get sessions %s: got error %v, want \"no session\" because the session has ended",
+			seededEmail(user), err)
 	}
 }
 
@@ -294,7 +295,7 @@ func (b *userBench) openPages(browser *http.Client) {
 	} {
 		b.measure(userFigure{name: "console " + page.path, target: targetPage}, 5, func(int) {
 			if body := b.bodyOf(browser.Get("https://" + companyConsole + page.path)); !strings.Contains(body, page.want) {
-				b.T.Fatalf("%s lacks %q:\n%s", page.path, page.want, harness.Tail(body, 30))
+				b.T.Fatalf("page %s does not contain %q:\n%s", page.path, page.want, harness.Tail(body, 30))
 			}
 		})
 	}
@@ -314,7 +315,8 @@ func (b *userBench) askAboutAllUsers(browser *http.Client) {
 			body := b.bodyOf(browser.PostForm("https://"+companyConsole+"/access/change", form))
 			loses := strings.Contains(body, "Who loses access")
 			if !strings.Contains(body, change.want) || loses != strings.HasPrefix(change.field, "deny") {
-				b.T.Fatalf("wrong preview, want %q:\n%s", change.want, harness.Tail(body, 30))
+				b.T.Fatalf("preview: want %q, and \"Who loses access\" only for a deny rule; got:\n%s",
+					change.want, harness.Tail(body, 30))
 			}
 		})
 

@@ -58,20 +58,20 @@ func TestReleaseRunsInAWS(t *testing.T) {
 	refused := proxies[0].does("aws secretsmanager get-secret-value --region eu-west-1 --secret-id " +
 		c.does("terraform output -json secrets | jq -r .control") + " 2>&1 >/dev/null || true")
 	if !strings.Contains(refused, "AccessDenied") {
-		t.Errorf("a proxy can read the key of control nodes: %q", refused)
+		t.Errorf("a proxy reading the control nodes' key got %q, want AccessDenied", refused)
 	}
 	c.renewsConsoleCertificate(control["us-east-1-a"], proxies[0])
 	stopOrders := sendOrders(t, c.servesUsers())
 	defer stopOrders()
 
-	t.Log("a control node gets another machine")
+	t.Log("a control node moves to a new machine")
 	control["us-east-1-a"].stop()
 	c.does(readme["Replace a control node's machine"][0])
 	c.readState()
 	c.bootControl("us-east-1-a")
 	c.awaitMachines()
 	if after := c.isWhole(); after["us-east-1-a"] != before["us-east-1-a"] {
-		t.Error("on a new machine with the old disk, the control node is another one")
+		t.Error("the control node has a new ID after moving its disk to a new machine, want the same ID")
 	}
 
 	t.Log("the node that created the mesh loses its disk")
@@ -81,30 +81,30 @@ func TestReleaseRunsInAWS(t *testing.T) {
 	c.bootControl("eu-west-1-a")
 	c.awaitMachines()
 	if after := c.isWhole(); after["eu-west-1-a"] == before["eu-west-1-a"] {
-		t.Error("with a new disk, the control node is the same")
+		t.Error("the control node kept its ID although its disk was replaced, want a new ID")
 	}
 	c.does(readme["Replace a control node's disk"][1])
 
-	t.Log("the proxies' key is rotated, and the group replaces a proxy")
+	t.Log("the proxies' key is rotated, and the Auto Scaling group replaces a proxy")
 	const readKey = `aws secretsmanager get-secret-value --secret-id "$(terraform output -json secrets | jq -r .proxies)" ` +
 		"--query VersionId"
 	old := c.does(readKey)
 	if c.does("iapmesh key rotate proxies --by-rotator --wait >/dev/null; "+readKey) == old {
-		t.Error("after a rotation, Secrets Manager has the old key")
+		t.Error("Secrets Manager has the same secret version after the rotation, want a new one")
 	}
 	c.bootProxy("us-east-1")
 	c.awaitMachines()
 	c.terminate(proxies[2])
 	if got := c.does("iapmesh describe node " + before[proxies[2].id]); !regexp.MustCompile(`\bleft\b`).MatchString(got) {
-		t.Errorf("a proxy that the group has removed has not left:\n%s", got)
+		t.Errorf("the proxy that the Auto Scaling group terminated is not in the state left:\n%s", got)
 	}
 
 	t.Log("a proxy restarts")
 	c.balancerUses(proxies[0], false)
 	proxies[0].does("systemctl restart iapmesh")
-	harness.Eventually(t, machineWithin, "it is ready", func() error { return c.checkHealth(proxies[0]) })
+	harness.Eventually(t, machineWithin, "the restarted proxy passes its health check", func() error { return c.checkHealth(proxies[0]) })
 	if after := c.isWhole(); after[proxies[0].id] != before[proxies[0].id] {
-		t.Error("after a restart, the proxy is another node")
+		t.Error("the proxy has a new ID after a restart, want the same ID")
 	}
 	stopOrders()
 	c.does(requireNoWarnings)
@@ -145,7 +145,7 @@ func (c *cloud) renewsConsoleCertificate(control, proxy *instance) {
 	refused := proxy.does("aws secretsmanager get-secret-value --region eu-west-1 --secret-id " + arn +
 		" 2>&1 >/dev/null || true")
 	if !strings.Contains(refused, "AccessDenied") {
-		c.t.Errorf("a proxy can read the console's key: %q", refused)
+		c.t.Errorf("a proxy reading the console's key got %q, want AccessDenied", refused)
 	}
 }
 
@@ -171,7 +171,7 @@ func readmeCommands(t *testing.T) map[string][]string {
 // It returns the node IDs by name.
 func (c *cloud) isWhole() (ids map[string]string) {
 	c.t.Helper()
-	harness.Eventually(c.t, machineWithin, "the mesh is whole", func() error {
+	harness.Eventually(c.t, machineWithin, "the mesh has one live node per machine and three voters", func() error {
 		status, err := c.Status()
 		if err != nil {
 			return err

@@ -63,7 +63,7 @@ func pageExample(t *testing.T, name, after, language string) string {
 	_, rest, _ = strings.Cut(rest, "```"+language+"\n")
 	block, _, found := strings.Cut(rest, "```")
 	if err != nil || !found {
-		t.Fatalf("%s has no %s after %q: %v", name, language, after, err)
+		t.Fatalf("%s has no %s block after %q (read error %v)", name, language, after, err)
 	}
 	return block
 }
@@ -151,11 +151,11 @@ func TestChart(t *testing.T) {
 			k.Write("values.yaml", form.values)
 			manifest := k.Does("helm install mesh -o json -f values.yaml " + chart + " | jq -r .manifest")
 			if got := acceptedWorkloads(k); got != form.workloads {
-				k.T.Errorf("the release has %s, want %s", got, form.workloads)
+				k.T.Errorf("workloads = %s, want %s", got, form.workloads)
 			}
 			for _, text := range form.has {
 				if !strings.Contains(manifest, text) {
-					k.T.Errorf("the release lacks %q", text)
+					k.T.Errorf("the release's manifest does not contain %q", text)
 				}
 			}
 		})
@@ -174,7 +174,7 @@ func chartOffersTheEntrance(k *harness.KubeCluster) {
 		(.spec.ingress[]? | select(.from == null).ports[].port | select(. == (443, 7443)) | "\($name) \(.)"),
 		(.data["node.yaml"] | values | select(test("entrance")))'`)
 	if want := "mesh apps.example.com,sites.example.com\nmesh 7443\nmesh 443\nmesh-aggregator 7443"; got != want {
-		k.T.Errorf("names and open ports:\n%s\nwant:\n%s", got, want)
+		k.T.Errorf("DNS names and open ports:\n%s\nwant:\n%s", got, want)
 	}
 }
 
@@ -187,7 +187,7 @@ func chartGivesProxiesAToken(k *harness.KubeCluster) {
 		any(.volumes[]?.projected.sources[]?.serviceAccountToken; . and (.audience | not))) | .metadata.name' all.json
 		jq -r '.items[] | select(.data["node.yaml"] // "" | test("kubernetes_tokens")) | .metadata.name' all.json`)
 	if got != "mesh\nmesh" {
-		k.T.Errorf("the token is in %q, want the proxies and their node.yaml", got)
+		k.T.Errorf("objects that refer to the Kubernetes token = %q, want only the proxies' StatefulSet and ConfigMap", got)
 	}
 
 	const as = "kubectl --as system:serviceaccount:$(kubectl get serviceaccount mesh-gateway " +
@@ -206,7 +206,7 @@ func chartUpgradesFrom(k *harness.KubeCluster, program, keyPrefix string) {
 	k.Does("helm install mesh -f values.yaml " + filepath.Join(program, "../../src", chart))
 	k.Does("helm upgrade mesh --reuse-values " + chart + "; helm upgrade mesh -f values.yaml " + chart)
 	if got := acceptedWorkloads(k); got != "mesh" {
-		k.T.Errorf("the release has %s", got)
+		k.T.Errorf("workloads after the upgrade = %s, want mesh", got)
 	}
 
 	// The values still name the old image, so the old binary must accept the new chart's arguments and
@@ -230,7 +230,7 @@ func kubernetesModuleCreatesOrJoins(k *harness.KubeCluster) {
 	k.Does(`terraform apply -no-color plan
 		kubectl get statefulset mesh-us -o yaml | grep control.mesh.example.com:7443`)
 	if got := acceptedWorkloads(k); got != "mesh-us" {
-		k.T.Errorf("the release has %s", got)
+		k.T.Errorf("workloads = %s, want mesh-us", got)
 	}
 }
 
@@ -329,7 +329,7 @@ func chartCreatesOneMesh(k *harness.KubeCluster) {
 	k.Refuses(job("lost"), "the Secret mesh-admin already exists")
 	k.Does(job("disk"))
 	if k.Does(secrets) != before {
-		k.T.Error("the Secrets have changed")
+		k.T.Error("rerunning the Job changed the Secrets, want them unchanged")
 	}
 
 	k.Does("kubectl delete secret mesh-created mesh-admin iapmesh-join mesh-aggregator-join")
@@ -337,7 +337,7 @@ func chartCreatesOneMesh(k *harness.KubeCluster) {
 	k.Refuses(`sed -i 's/addresses: \[/&"`+harness.KubeAddress+`:6443",/' node.yaml; `+job("lost"),
 		"a node is already running at")
 	if left := k.Does("ls lost; " + secrets); left != "" {
-		k.T.Errorf("a second mesh: %s", left)
+		k.T.Errorf("the refused Job left data or Secrets of a second mesh behind: %s", left)
 	}
 }
 
@@ -357,7 +357,7 @@ func chartUpgrades(k *harness.KubeCluster) {
 	} {
 		k.Does(step.script)
 		if got := acceptedWorkloads(k); got != step.workloads {
-			k.T.Errorf("after %s, the release has %s, want %s", step.script, got, step.workloads)
+			k.T.Errorf("workloads after %s = %s, want %s", step.script, got, step.workloads)
 		}
 	}
 
@@ -407,9 +407,9 @@ func appliesKubernetesModule(k *harness.KubeCluster, wait bool) {
 
 	out := k.Does("terraform apply -no-color -auto-approve; terraform plan -no-color -detailed-exitcode")
 	if strings.Contains(out, "Warning: Check block") {
-		k.T.Errorf("a new release causes a warning: %s", out)
+		k.T.Errorf("terraform warns about a new release, want no warning: %s", out)
 	}
 	if got := acceptedWorkloads(k); got != "mesh mesh-aggregator Job" {
-		k.T.Errorf("the release has %s", got)
+		k.T.Errorf("workloads = %s, want mesh mesh-aggregator Job", got)
 	}
 }

@@ -77,13 +77,13 @@ func chartPassesRolloutRevision(k *harness.KubeCluster) {
 	k.Write("fix.yaml", chartExample(k.T, "### Roll out a fix", "yaml"))
 	const warning = "WARNING: IAPMESH_ROLLOUT_REVISION is empty"
 	if notes := k.Does("helm get notes mesh"); strings.Contains(notes, warning) {
-		k.T.Errorf("the notes warn although the check is on:\n%s", notes)
+		k.T.Errorf("the notes warn about an empty rollout revision although it is set, want no warning:\n%s", notes)
 	}
 	if notes := k.Does(chartUpgrade + " -f fix.yaml"); !strings.Contains(notes, warning) {
 		k.T.Errorf("the notes do not warn that the check is off:\n%s", notes)
 	}
 	if got := k.Does(variables); got != `["",""]` {
-		k.T.Errorf("with the check turned off, the rollout revisions are %s", got)
+		k.T.Errorf("rollout revisions with the check turned off = %s, want two empty values", got)
 	}
 }
 
@@ -199,14 +199,14 @@ func kubernetesModuleUpgradesChart(k *harness.KubeCluster) {
 		out := k.Does(copyModule("deploy") + "sed -i 's/^version: .*/version: " + version +
 			"/' copy/helm/iapmesh/Chart.yaml\n" + step.script + "\n" + apply)
 		if strings.Contains(out, "Warning:") {
-			k.T.Errorf("the upgrade to %s causes a warning: %s", version, out)
+			k.T.Errorf("the upgrade to chart %s printed a warning, want none: %s", version, out)
 		}
 		if got := k.Does("helm get metadata mesh -o json | jq -r .version"); got != version {
-			k.T.Errorf("the release has chart %s, want %s", got, version)
+			k.T.Errorf("chart version of the release = %s, want %s", got, version)
 		}
 	}
 
 	if k.Does(uid) != before {
-		k.T.Error("the StatefulSet was replaced")
+		k.T.Error("the StatefulSet's UID changed during the upgrades, want it updated in place")
 	}
 }

@@ -17,12 +17,12 @@ func chartWorksAsSubchart(k *harness.KubeCluster) {
 
 	k.Does("helm install mesh ./platform")
 	if got := acceptedWorkloads(k); got != "mesh mesh-aggregator Job" {
-		k.T.Errorf("the release has %s", got)
+		k.T.Errorf("workloads = %s, want mesh mesh-aggregator Job", got)
 	}
 
 	const disabled = "helm template mesh ./platform --set iapmesh.enabled=false"
 	if got := k.Does(disabled); got != "" {
-		k.T.Errorf("the disabled subchart renders:\n%s", got)
+		k.T.Errorf("the disabled subchart renders objects, want none:\n%s", got)
 	}
 
 	k.Write("platform/Chart.yaml", parent+strings.Replace(dependency, ", condition: iapmesh.enabled", "", 1))
@@ -47,6 +47,6 @@ func chartStaysInSync(k *harness.KubeCluster, program, flags string) {
 		.spec.volumeClaimTemplates[] | .spec.volumeMode //= "Filesystem" | .status.phase //= "Pending"'`
 	desired := k.Does("kubectl create --dry-run=client -f desired.yaml" + claims)
 	if live := k.Does("kubectl get statefulset mesh" + claims); live != desired || live == "" {
-		k.T.Errorf("the live claim is %s, but the chart renders %s", live, desired)
+		k.T.Errorf("live volume claim template = %s, want the rendered %s", live, desired)
 	}
 }

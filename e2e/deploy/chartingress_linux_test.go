@@ -45,7 +45,7 @@ networkPolicy: {metricsFrom: [{ipBlock: {cidr: 10.1.0.0/16}}], consoleFrom: [{ip
 		got := k.Does("jq -cs --rawfile ca ca.crt '(.[] | " + pod + ".metadata.labels) as $labels | map(" + tc.filter +
 			") | unique' objects.json")
 		if got != tc.want {
-			k.T.Errorf("%s: %s, want %s", tc.name, got, tc.want)
+			k.T.Errorf("%s = %s, want %s", tc.name, got, tc.want)
 		}
 	}
 }
@@ -65,7 +65,7 @@ func chartAddsIngressControllerToRelease(k *harness.KubeCluster) {
 
 	k.Does(upgrade + " --reuse-values" + enableControllerFlag + "; kubectl get ingressclass iapmesh")
 	if k.Does(generations) != before {
-		k.T.Error("enabling the controller restarts nodes")
+		k.T.Error("enabling the controller changed a StatefulSet, which restarts nodes; want them unchanged")
 	}
 
 	// The namespace admits only pods that meet the restricted Pod Security Standard.
@@ -80,7 +80,8 @@ func chartAddsIngressControllerToRelease(k *harness.KubeCluster) {
 	k.Does("kubectl create secret generic mesh-created --from-literal=trust_domain=mesh.example.com; " +
 		upgrade + " -f values.yaml --set create.trustDomain=,acceptRisksOfRevision=4" + enableControllerFlag)
 	if fresh := k.Does(controller); fresh != reused {
-		k.T.Errorf("with --reuse-values, the pod is\n%s\nbut with the chart's defaults\n%s", reused, fresh)
+		k.T.Errorf("controller pod with --reuse-values:\n%s\nwant the same as with the chart's defaults:\n%s",
+			reused, fresh)
 	}
 }
 

@@ -81,16 +81,17 @@ func TestReleaseChartPublishesIngress(t *testing.T) {
 	before := podApplies(k)
 	k.Does("kubectl delete -n shop pod " + oldPod + "; kubectl rollout status -n shop deployment/orders --timeout 5m")
 	if pod := awaitOrders(t, ana, http.StatusOK); pod == oldPod {
-		t.Errorf("the deleted pod %s still answers", pod)
+		t.Errorf("the response came from the deleted pod %s, want its replacement", pod)
 	}
 	if after := podApplies(k); before == "0" || after != before {
-		t.Errorf("%s applies before the pod was replaced, and %s afterwards", before, after)
+		t.Errorf("controller applies = %s before the pod was replaced and %s afterwards, want the same non-zero count",
+			before, after)
 	}
 
 	t.Log("replacing the controller's pod causes no apply")
 	k.Does("kubectl rollout restart deployment/mesh-ingress; kubectl rollout status deployment/mesh-ingress --timeout 5m")
 	if applies := podApplies(k); applies != "0" {
-		t.Errorf("the new controller sent %s applies", applies)
+		t.Errorf("the restarted controller sent %s applies, want 0", applies)
 	}
 	awaitOrders(t, ben, http.StatusForbidden)
 
@@ -101,7 +102,7 @@ func TestReleaseChartPublishesIngress(t *testing.T) {
 	k.Does("helm uninstall orders -n shop")
 	awaitOrders(t, ana, http.StatusNotFound)
 	if routes := k.Does("iapmesh get routes"); strings.Contains(routes, "shop.k8s.") {
-		t.Errorf("a route remains:\n%s", routes)
+		t.Errorf("a shop.k8s route remains after the uninstall, want none:\n%s", routes)
 	}
 	t.Log(k.Does("kubectl logs deployment/mesh-ingress"))
 }

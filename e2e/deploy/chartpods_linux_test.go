@@ -68,7 +68,7 @@ func TestReleaseChartRuns(t *testing.T) {
 		client.CloseIdleConnections()
 		if port[1] == "80" && !strings.HasPrefix(response.Header.Get("Location"),
 			"https://apps.example.com/") {
-			t.Errorf("%s answers %s, and does not lead to HTTPS", url, response.Status)
+			t.Errorf("GET %s returned %s, want a redirect to https://apps.example.com/", url, response.Status)
 		}
 	}
 
@@ -84,7 +84,7 @@ func TestReleaseChartRuns(t *testing.T) {
 	stop()
 
 	if k.Does("kubectl get secret mesh-created mesh-admin iapmesh-join -o jsonpath='{.items[*].data}'") != mesh {
-		t.Error("the Secrets have changed")
+		t.Error("the mesh's Secrets changed during the upgrades, want them unchanged")
 	}
 }
 
@@ -133,7 +133,7 @@ func TestReleaseKubernetesModule(t *testing.T) {
 			jq -r '.items[].data | .key // ."admin.json" | ., (@base64d | select(startswith("iap")) | rtrimstr("\n"))' >secrets
 		[ "$(wc -l <secrets)" = 5 ]; echo 'PRIVATE KEY' >>secrets; grep -q mesh.example.com terraform.tfstate`)
 	if k.Does("grep -c -F -f secrets terraform.tfstate || true") != "0" {
-		t.Error("the state has a secret")
+		t.Error("terraform.tfstate contains a provisioning key, profile or private key, want no secrets")
 	}
 
 	k.Does(`terraform destroy -no-color -auto-approve; kubectl wait --for=delete pods --all --timeout 5m

@@ -61,14 +61,14 @@ func refusesUpgrade(k *harness.KubeCluster, set string, reasons ...string) {
 	k.T.Helper()
 	out, err := k.Try(chartUpgrade + " --set '" + set + "' 2>&1")
 	if err == nil {
-		k.T.Fatalf("%s: the chart accepts this", set)
+		k.T.Fatalf("helm upgrade --set %s succeeded, want a refusal", set)
 	}
 	if strings.Count(out, "\n- ") != len(reasons) {
-		k.T.Errorf("%s: want %d reasons: %s", set, len(reasons), out)
+		k.T.Errorf("helm upgrade --set %s: want exactly %d reasons for the refusal, got: %s", set, len(reasons), out)
 	}
 	for _, reason := range reasons {
 		if !strings.Contains(out, reason) {
-			k.T.Errorf("%s: want %q: %s", set, reason, out)
+			k.T.Errorf("helm upgrade --set %s: want the reason %q, got: %s", set, reason, out)
 		}
 	}
 }
@@ -95,7 +95,7 @@ config: {audit: {bucket: {url: "s3://logs", region: eu-west-1}}}`)
 	}
 
 	if k.Does(objects) != before {
-		k.T.Error("a refused upgrade has changed objects")
+		k.T.Error("a refused upgrade changed StatefulSets or ConfigMaps, want them untouched")
 	}
 
 	k.Does(chartUpgrade + " --set 'roles={proxy,control,aggregator}," +

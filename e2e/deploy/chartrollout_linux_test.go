@@ -104,7 +104,7 @@ func TestReleaseChartRolloutFromPreviousRelease(t *testing.T) {
 	k := startRolloutCluster(t)
 	images, err := filepath.Glob(filepath.Join(os.Getenv("IAPMESH_PREVIOUS"), "*.oci.tar"))
 	if err != nil || len(images) != 1 {
-		t.Fatalf("images of the previous release: %q, %v", images, err)
+		t.Fatalf("images of the previous release = %q (error %v), want exactly one", images, err)
 	}
 
 	const image = "registry.example.com/previous"

@@ -28,7 +28,8 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 			"127.0.1.4 mesh-aggregator-0.mesh-aggregator-nodes.$namespace.svc" >>/etc/hosts
 		job`)
 	if !strings.Contains(log, "admit only pods in this cluster") || !strings.Contains(log, "signing keys") {
-		k.T.Errorf("the Job does not say what its keys demand: %s", log)
+		k.T.Errorf("the Job's log does not say that its keys admit only this cluster's pods, or does not mention the signing keys: %s",
+			log)
 	}
 
 	starts := func(pod, address string) {
@@ -39,7 +40,7 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 	k.T.Cleanup(func() {
 		logs, _ := k.Try("kill -KILL $(cat pids); tail -n 10 *.log")
 		if k.T.Failed() {
-			k.T.Log(logs)
+			k.T.Logf("pod logs:\n%s", logs)
 		}
 	})
 
@@ -79,7 +80,7 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 	// A second release finds the audience in the Secret.
 	got := k.Does("helm install edge --dry-run=server --set image=iapmesh,region=eu-west,roles={proxy},acme.enabled=true " + chart)
 	if !strings.Contains(got, `audience: "iapmesh:join:bootstrap@mesh.example.com"`) {
-		k.T.Errorf("the pods of a second release get no token:\n%s", got)
+		k.T.Errorf("the manifest of a second release has no token with the bootstrap key's audience:\n%s", got)
 	}
 }
 
@@ -95,7 +96,7 @@ func chartSaysThatKeysNeedNoToken(k *harness.KubeCluster) {
 
 	never := k.Does("helm template mesh -f values.yaml --set create.token=never " + chart)
 	if strings.Contains(never, "_ACCOUNTS") || strings.Contains(never, "serviceAccountToken:") {
-		k.T.Errorf("with create.token: never, the release uses tokens:\n%s", never)
+		k.T.Errorf("with create.token=never, the manifest still uses service account tokens, want none:\n%s", never)
 	}
 
 	k.Does(upgrade + " --set create.token=always")
@@ -104,16 +105,16 @@ func chartSaysThatKeysNeedNoToken(k *harness.KubeCluster) {
 	const why = "not a signed JWT"
 	if log := k.Does(job); !strings.Contains(log, "Anyone who copies these keys can join") ||
 		!strings.Contains(log, why) {
-		k.T.Errorf("the Job does not say that its keys need no token: %s", log)
+		k.T.Errorf("the Job's log does not warn that its keys need no token, and why: %s", log)
 	}
 
 	k.Does(asKubelet + "secret iapmesh-join key | grep ^iapk_; secret mesh-aggregator-join key | grep ^iapk_")
 	if notes := k.Does(upgrade + " --set serviceAccountName=iapmesh"); !strings.Contains(notes, why) {
-		k.T.Errorf("helm does not say that the keys need no token: %s", notes)
+		k.T.Errorf("helm's notes do not explain why the keys need no token: %s", notes)
 	}
 
 	k.Does(`kubectl patch secret iapmesh-join -p '{"data": {"no_token": null}}'`)
 	if notes := k.Does(upgrade + " --set create.token=always"); !strings.Contains(notes, "Its key demands no token.") {
-		k.T.Errorf("helm does not say it of a key that 0.3 has stored: %s", notes)
+		k.T.Errorf("for a key stored by 0.3, helm's notes do not say that it needs no token: %s", notes)
 	}
 }

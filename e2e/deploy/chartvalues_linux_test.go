@@ -47,7 +47,7 @@ func chartTakesTheUsualValues(k *harness.KubeCluster) {
 	k.Does(`kubectl create -f definition.yaml; kubectl wait --for=condition=Established -f definition.yaml
 		helm install mesh -f values.yaml ` + chart + "; helm upgrade mesh --reuse-values " + chart)
 	if got := acceptedWorkloads(k); got != "mesh mesh-aggregator Job" {
-		k.T.Errorf("the release has %s", got)
+		k.T.Errorf("workloads = %s, want mesh mesh-aggregator Job", got)
 	}
 
 	k.Does("helm get manifest mesh | kubectl get -f - -o json >release.json")
@@ -82,7 +82,7 @@ func chartTakesTheUsualValues(k *harness.KubeCluster) {
 			`[["prometheus","mesh","mesh-aggregator","ops","iapmesh"]]`,
 	} {
 		if got := k.Does("jq -c '[.items[] | " + filter + "] | unique' release.json"); got != want {
-			k.T.Errorf("%s: %s, want %s", filter, got, want)
+			k.T.Errorf("jq filter %s = %s, want %s", filter, got, want)
 		}
 	}
 }
@@ -118,6 +118,6 @@ podSecurityContext: {runAsUser: 1000680000, runAsGroup: 0, fsGroup: 1000680000}
 		"iapmesh audit query --kind admin --profile ./ana.json | grep admin.recover")
 	k.Refuses("kubectl get secret mesh-admin", "not found")
 	if status := k.Does("iapmesh status --profile ./ana.json"); strings.Contains(status, "gossip") {
-		t.Errorf("gossip does not pass the Services: %s", status)
+		t.Errorf("status mentions gossip, want gossip to work through the pods' Services without warnings: %s", status)
 	}
 }

@@ -100,7 +100,8 @@ func (r *ciRunner) shell(script string, status int, want ...string) string {
 	out, err := cmd.CombinedOutput()
 	lacks := func(text string) bool { return !strings.Contains(string(out), text) }
 	if cmd.ProcessState.ExitCode() != status || slices.ContainsFunc(want, lacks) {
-		r.T.Fatalf("%s\ngot %v, want status %d and %q:\n%s", script, err, status, want, out)
+		r.T.Fatalf("script:\n%s\nreturned %v, want exit status %d and output containing %q:\n%s",
+			script, err, status, want, out)
 	}
 	return strings.TrimSpace(string(out))
 }
@@ -201,7 +202,7 @@ func TestCIRecipes(t *testing.T) {
 		both(last, 0, "deletes Route/crm, which admin/", "deletes Policy/"+mfa, repo.keeps)
 	}
 
-	t.Log("everything else is left, and the drift checks notice a change")
+	t.Log("all other resources are kept, and the drift checks notice a change")
 	head := r.commit(base)
 	compareFiles := r.blocks("iapmesh diff")[0]
 	export, compareExport, _ := strings.Cut(r.blocks("iapmesh get all")[0], "\n")
@@ -222,7 +223,7 @@ func TestCIFlagsRefuseOlderLeader(t *testing.T) {
 
 	for _, flag := range []string{"--refuse-reverts", "--prune-applied"} {
 		if _, err := m.Try("apply", "-f", file, flag); !strings.Contains(fmt.Sprint(err), "the leader does not support") {
-			t.Errorf("apply %s: got %v, want a refusal", flag, err)
+			t.Errorf("apply %s with a 0.5 leader: got error %v, want \"the leader does not support\"", flag, err)
 		}
 	}
 }

@@ -167,7 +167,7 @@ func (c *cloud) only(pattern string) string {
 	c.t.Helper()
 	found, err := filepath.Glob(pattern)
 	if err != nil || len(found) != 1 {
-		c.t.Fatalf("%s: %q, %v", pattern, found, err)
+		c.t.Fatalf("files matching %s = %q (error %v), want exactly one", pattern, found, err)
 	}
 	return found[0]
 }
@@ -231,7 +231,7 @@ func (c *cloud) does(script string) string {
 		err = cmd.Wait()
 	}
 	if err != nil {
-		c.t.Fatalf("%s: %v\n%s\n%s", script, err, harness.Tail(stdout.String(), 100), &stderr)
+		c.t.Fatalf("%s failed: %v\n%s\n%s", script, err, harness.Tail(stdout.String(), 100), &stderr)
 	}
 	return strings.TrimSpace(stdout.String())
 }
@@ -257,7 +257,7 @@ func (c *cloud) find(kind, name string) awsResource {
 		return r.Type == kind && cmp.Or(r.Role, r.Name, r.Tags["Name"], r.InstanceID) == name
 	})
 	if i < 0 {
-		c.t.Errorf("Terraform has made no %s %s", kind, name)
+		c.t.Errorf("Terraform's state has no %s named %s", kind, name)
 		return awsResource{}
 	}
 	return c.state[i]
@@ -350,7 +350,7 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 		if c.t.Failed() {
 			logs, _ := exec.Command("nsenter", "-t", m.init, "-a", "sh", "-c",
 				"tail -n 20 /var/log/cloud-init-output.log; journalctl -n 30 -u iapmesh").Output()
-			c.t.Logf("%s, %s:\n%s%s", m.id, m.role, console, logs)
+			c.t.Logf("logs of machine %s (role %s):\n%s%s", m.id, m.role, console, logs)
 		}
 		if pid, err := strconv.Atoi(m.init); err == nil && slices.Contains(c.running(), m) {
 			_ = syscall.Kill(pid, syscall.SIGKILL) // kill it: the test no longer needs a graceful shutdown
@@ -389,10 +389,10 @@ func (c *cloud) awaitMachines() {
 			return errors.Join(err, json.Unmarshal(text, &result))
 		})
 		if len(result.V1.Errors) > 0 {
-			c.t.Fatalf("cloud-init on %s: %q", m.id, result.V1.Errors)
+			c.t.Fatalf("cloud-init on %s reported errors: %q", m.id, result.V1.Errors)
 		}
 		if out := m.does("cloud-init schema --system 2>&1 || true"); !strings.Contains(out, "Valid cloud-config") {
-			c.t.Errorf("user data of %s: %s", m.id, out)
+			c.t.Errorf("the user data of %s is not a valid cloud-config: %s", m.id, out)
 		}
 
 		m.does("if grep -rl 'iapk_[0-9A-Za-z]' /etc /root /tmp /var/log /var/lib/cloud /var/lib/iapmesh; then exit 1; fi")
@@ -405,7 +405,8 @@ func (c *cloud) awaitMachines() {
 		inService := m.inService
 		c.mu.Unlock()
 		if !inService {
-			c.t.Fatalf("%s has not told its group that it is ready", m.id)
+			c.t.Fatalf("%s has not completed its lifecycle action, want it to report to its Auto Scaling group that it is ready",
+				m.id)
 		}
 		harness.Eventually(c.t, time.Minute, m.id+" passes the health check", func() error { return c.checkHealth(m) })
 		c.balancerUses(m, true)
@@ -519,7 +520,7 @@ func (c *cloud) allows(m *instance, action, resource, encryptionContext string) 
 	text := strings.ReplaceAll(c.find("aws_iam_role_policy", m.role).Policy, "${aws:userid}",
 		c.find("aws_iam_role", m.role).UniqueID+":"+m.id)
 	if err := json.Unmarshal([]byte(text), &policy); err != nil {
-		c.t.Errorf("policy of %s: %v", m.role, err)
+		c.t.Errorf("parse the policy of %s: %v", m.role, err)
 	}
 
 	matches := func(patterns any, value string) bool {

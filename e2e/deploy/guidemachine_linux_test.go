@@ -45,7 +45,7 @@ func guideSection(t *testing.T, page, heading string, blockCount int) (text stri
 		blocks = append(blocks, m[1])
 	}
 	if len(blocks) != blockCount {
-		t.Fatalf("%s, %q: %d shell blocks, expected %d", page, heading, len(blocks), blockCount)
+		t.Fatalf("%s, section %q has %d shell blocks, want %d", page, heading, len(blocks), blockCount)
 	}
 	return text, blocks
 }
@@ -127,7 +127,7 @@ func (m *guideMachine) follows(block string, answers ...harness.Exchange) (shown
 	m.t.Helper()
 	commands := strings.Split(strings.TrimSpace(block), "\n")
 	if len(commands) > 3 || strings.ContainsAny(block, ";&|") {
-		m.t.Errorf("expected at most three commands in a step:\n%s", block)
+		m.t.Errorf("a guide step must have at most three commands, without ; & or |:\n%s", block)
 	}
 
 	for _, line := range commands {

@@ -69,7 +69,7 @@ func TestIngressController(t *testing.T) {
 	refusals := f.runAsOwner("query", "audit", "--user", "service/ingress", "--decision", "deny", "-o", "json")
 	for line := range strings.Lines(refusals) {
 		if !strings.Contains(line, "ConfigService/Apply") || strings.Contains(line, "route/publish.") {
-			t.Errorf("normal use is recorded as a refusal: %s", line)
+			t.Errorf("unexpected denial in the audit log, want only refused Apply calls of the invalid scenarios: %s", line)
 		}
 	}
 
@@ -287,10 +287,10 @@ func foreignObjectsAreUntouched(f ingressFixture) {
 	}
 
 	if got := f.routes(""); len(got) != 3 || !maps.Equal(got, routes) {
-		f.t.Errorf("got the routes %v, want these three: %v", got, routes)
+		f.t.Errorf("routes = %v, want these three unchanged: %v", got, routes)
 	}
 	if got := f.events("theirs"); !slices.Equal(got, events) {
-		f.t.Errorf("another class's Ingress has the Events %q, want %q", got, events)
+		f.t.Errorf("Events of the other class's Ingress = %q, want them unchanged: %q", got, events)
 	}
 	must.Do(f.t, f.checkAddress("theirs", balancerAddress))
 }
@@ -304,7 +304,7 @@ func manualEditsAreReverted(f ingressFixture) {
 	f.awaitResponse("edited", http.StatusForbidden)
 	f.awaitResponse("deleted", http.StatusOK)
 
-	f.t.Log("a forbid is the emergency stop")
+	f.t.Log("a forbid policy works as an emergency stop")
 	f.applyAsOwner(fmt.Sprintf(`{kind: Policy, name: stop, cedar: '@id("stop") forbid (principal, action, resource in Zone::%q);'}`, f.team))
 	f.publish(testIngress{name: "later"})
 	f.expectResponse("deleted", http.StatusForbidden)
@@ -324,7 +324,7 @@ func controllerRefusesOwnerRole(f ingressFixture) {
 
 	f.expectRefusalToSync("as an owner")
 	if all := f.runAsOwner("get", "all"); strings.Contains(all, ".k8s.") {
-		f.t.Errorf("the controller wrote a route as an owner:\n%s", all)
+		f.t.Errorf("the controller wrote a route although it has the owner role, want none:\n%s", all)
 	}
 }
 

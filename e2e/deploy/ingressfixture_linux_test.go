@@ -366,7 +366,7 @@ func (f ingressFixture) checkAddress(name, want string) error {
 
 func (f ingressFixture) awaitAddress(name, want string) {
 	f.t.Helper()
-	f.eventually("the status is updated", func() error { return f.checkAddress(name, want) })
+	f.eventually("the Ingress status has the expected address", func() error { return f.checkAddress(name, want) })
 }
 
 // events returns an Ingress's Events as "TYPE REASON: MESSAGE".
@@ -387,7 +387,7 @@ func (f ingressFixture) events(name string) (events []string) {
 // awaitEvent waits for an Event with a type and reason, such as "Warning Invalid", that mentions a text.
 func (f ingressFixture) awaitEvent(name, typeAndReason, text string) {
 	f.t.Helper()
-	f.eventually("an Event is recorded", func() error {
+	f.eventually("the expected Event is recorded for the Ingress", func() error {
 		events := f.events(name)
 		for _, e := range events {
 			if message, ok := strings.CutPrefix(e, typeAndReason+": "); ok && strings.Contains(message, text) {

@@ -35,7 +35,7 @@ func otherToolsDoNotCloseIngresses(f ingressFixture) {
 		f.expectResponse(target, http.StatusOK)
 	}
 	if events := strings.Join(f.events("harbor"), "\n"); strings.Contains(events, "Warning") {
-		f.t.Errorf("Harbor's Ingress has a Warning:\n%s", events)
+		f.t.Errorf("Harbor's Ingress has a Warning Event, want none:\n%s", events)
 	}
 }
 
@@ -99,7 +99,8 @@ func secondClusterWaitsForHandover(f ingressFixture) {
 
 	second.awaitUnready(f.t, "Service/ingress")
 	if got := f.routes(""); !maps.Equal(got, routes) {
-		f.t.Errorf("%d of %d routes are left", len(got), len(routes))
+		f.t.Errorf("after the second controller started, the zone has %d routes, want the original %d unchanged",
+			len(got), len(routes))
 	}
 
 	f.t.Log("the first controller still manages its routes")

@@ -131,7 +131,7 @@ func (f ingressFixture) newController(flags ...string) *ingressController {
 		c.stop(t)
 		harness.Healthy(t, c.log.String())
 		if strings.Contains(c.log.String(), "eyJhbGci") {
-			t.Error("the controller logged a JWT")
+			t.Error("the controller's log contains a JWT, want no tokens in the log")
 		}
 		if t.Failed() {
 			t.Logf("the end of the controller's log:\n%s", harness.Tail(c.log.String(), 60))
@@ -214,7 +214,7 @@ func (c *ingressController) awaitUnready(t *testing.T, reason string) {
 	})
 
 	if status, text := c.get(t, "/healthz"); status != http.StatusOK {
-		t.Errorf("/healthz: %d %s", status, text)
+		t.Errorf("/healthz of the unready controller = %d %s, want 200", status, text)
 	}
 }
 
@@ -247,7 +247,7 @@ func (f ingressFixture) expectNoWrites(run func()) controllerWrites {
 		repeated = int64(f.controller.metric(f.t, invalidMetric))
 	}
 	if writes.applies > 0 || writes.statuses > 0 || writes.events > repeated {
-		f.t.Errorf("got %v, want no writes except %d repeated Warnings", writes, repeated)
+		f.t.Errorf("the controller made %v, want no writes except %d repeated Warnings", writes, repeated)
 	}
 	return writes
 }

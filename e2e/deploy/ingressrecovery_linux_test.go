@@ -93,7 +93,7 @@ func downtimeLosesNothing(f ingressFixture) {
 		p.stop(t)
 	}
 	if got := f.routes(""); !maps.Equal(got, routes) {
-		t.Errorf("got the routes %v, want %v", got, routes)
+		t.Errorf("routes after the incomplete lists = %v, want them unchanged: %v", got, routes)
 	}
 
 	t.Log("the controller catches up")
@@ -121,7 +121,7 @@ func controllerReplacesRevokedSession(f ingressFixture) {
 	f.publish(testIngress{name: "app"})
 	f.expectResponse("app", http.StatusOK)
 	if f.controller.api.tokens.Load() == tokens {
-		f.t.Error("the controller did not request a new token")
+		f.t.Error("the controller did not request a new token after its session was revoked")
 	}
 }
 
@@ -216,7 +216,7 @@ func TestReleaseIngressControllerTimers(t *testing.T) {
 	f.expectNoWrites(func() {
 		harness.Eventually(t, 3*time.Minute, "a sync follows the session's expiry", func() error {
 			if status, why := c.get(t, "/readyz"); status != http.StatusOK {
-				t.Fatalf("/readyz: %d %s", status, why)
+				t.Fatalf("/readyz of the idle controller = %d %s, want 200", status, why)
 			}
 			if last := time.Unix(int64(c.metric(t, lastSyncMetric)), 0); !last.After(expiry) {
 				return fmt.Errorf("the last sync was at %v, and the session ends at %v", last, expiry)

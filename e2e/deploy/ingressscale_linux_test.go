@@ -86,7 +86,7 @@ func TestIngressControllerScale(t *testing.T) {
 		<-time.After(controllerIdle)
 		row(fmt.Sprintf("Idle for %.0f s: controller CPU time", controllerIdle.Seconds()), (cpu() - used).String())
 		if c.metric(t, lastSyncMetric) == last {
-			t.Error("the idle controller did not sync")
+			t.Error("the last-sync metric did not advance while the controller was idle, want a periodic sync")
 		}
 	})
 	row("Idle: writes", idle.String())

@@ -169,7 +169,7 @@ func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 	defer browser.Client.CloseIdleConnections()
 
 	start := n.origin("app") + "/"
-	harness.Eventually(n.t, time.Minute, "the node leads to the provider", func() error {
+	harness.Eventually(n.t, time.Minute, "the node redirects the browser to the identity provider", func() error {
 		page, err := browser.Get(n.t.Context(), start)
 		if err != nil {
 			return err
@@ -186,13 +186,14 @@ func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 	}
 	defer page.Body.Close()
 	if a, err := harness.ReadAnswer(page); err != nil || a.URL != start || string(a.Body) != "the application" {
-		n.t.Fatalf("arrived at %s: %d %s, %v", a.URL, a.Status, a.Body, err)
+		n.t.Fatalf("sign-in ended at %s with status %d, body %q, error %v; want the application's page at %s",
+			a.URL, a.Status, a.Body, err, start)
 	}
 
 	took := time.Since(since)
-	n.t.Logf("from the first command to a user who is signed in: %s", took.Round(100*time.Millisecond))
+	n.t.Logf("time from the first command until the user was signed in: %s", took.Round(100*time.Millisecond))
 	if took > soonSignedIn {
-		n.t.Errorf("want at most %s", soonSignedIn)
+		n.t.Errorf("time from the first command until the user was signed in = %v, want at most %s", took, soonSignedIn)
 	}
 }
 
@@ -241,19 +242,19 @@ func TestReleaseInstallsPackage(t *testing.T) {
 
 	began := time.Now()
 	if count := strings.Count(commands[firstNodeHeading], "\n"); count != 3 {
-		t.Errorf("the guide has %d commands, want 3", count)
+		t.Errorf("the guide's section on the first node has %d commands, want 3", count)
 	}
 	// With umask 077, the service can read only the files to which setup explicitly grants access.
 	terminal := harness.OpenTerminal(t, exec.Command("nsenter", "-t", m.init, "-a", "sh", "-ec",
 		"cd /root; export HOME=/root; umask 077\n"+commands[firstNodeHeading]))
 	terminal.Answers(n.answers...)
 	if shown := terminal.Ends(0); !strings.Contains(shown, "Start the node:  systemctl enable --now iapmesh") {
-		t.Errorf("setup does not name the service:\n%s", shown)
+		t.Errorf("the output of setup does not show the systemctl command that starts the node:\n%s", shown)
 	}
 
 	n.signsIn(dev.Config{Dial: host.Dial}, began)
 	n.opensConsole(dev.Config{Dial: host.Dial}, []byte(m.does("cat /etc/iapmesh/console.crt")))
-	harness.Eventually(t, time.Minute, "the leader knows of the sign-in", func() error {
+	harness.Eventually(t, time.Minute, "the leader lists the user's session", func() error {
 		if got := m.does("HOME=/root iapmesh get sessions"); !strings.Contains(got, n.user.Username) {
 			return fmt.Errorf("sessions: %s", got)
 		}
@@ -265,7 +266,7 @@ func TestReleaseInstallsPackage(t *testing.T) {
 	want := "root:iapmesh 640 console.key\nroot:root 644 node.yaml.example"
 	if got := m.does("cd /etc/iapmesh; stat -c '%U:%G %a %n' *.key node.yaml.example; " +
 		"find /var/lib/iapmesh ! -user iapmesh -o -perm /077"); got != want {
-		t.Errorf("owners and modes:\n%s\nwant\n%s", got, want)
+		t.Errorf("file owners and modes after installation:\n%s\nwant:\n%s", got, want)
 	}
 }
 
@@ -308,7 +309,7 @@ func TestReleaseInstallsContainer(t *testing.T) {
 		cmd.Env = append(os.Environ(), "CONTAINERS_CONF="+n.dir+"/containers.conf", "CONTAINERS_STORAGE_CONF="+n.dir+"/storage.conf")
 		out, err := cmd.CombinedOutput()
 		if err != nil {
-			t.Errorf("%s: %v: %s", script, err, out)
+			t.Errorf("shell script %q failed: %v; output: %s", script, err, out)
 		}
 		return string(out)
 	}

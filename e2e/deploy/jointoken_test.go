@@ -28,7 +28,7 @@ func TestOldNodeCannotLeadWithTokenBoundKey(t *testing.T) {
 	admin := m.By(harness.Binary(t))
 	harness.Says(admin, true, "the leader's version does not support --issuer", issue...)
 	if keys := admin.Run("get", "keys", "--all"); strings.Contains(keys, "pods") {
-		t.Errorf("it has issued a key:\n%s", keys)
+		t.Errorf("the 0.3 leader issued the key \"pods\", want no such key:\n%s", keys)
 	}
 
 	n.Restart(harness.Binary(t))
@@ -53,11 +53,12 @@ func TestTerraformManagesTokenBoundKey(t *testing.T) {
 		text, err := tf.try("output", "-raw", "join_key")
 		key, errKey := keyring.ParseSecret(text)
 		if err != nil || errKey != nil || !key.IsPublic() {
-			t.Fatalf("the output %q: %v, %v", text, err, errKey)
+			t.Fatalf("terraform output join_key = %q (command error %v, parse error %v), want a public key", text, err, errKey)
 		}
 		got := strings.Join(strings.Fields(admin.Run("describe", "key", key.ID())), " ")
 		if !strings.Contains(got, "state active") || !strings.Contains(got, "sub=system:serviceaccount:mesh:iapmesh") {
-			t.Errorf("the key in the state: %s", got)
+			t.Errorf("description of the key in the Terraform state = %s, want an active key bound to the service account mesh:iapmesh",
+				got)
 		}
 		return key.ID()
 	}
@@ -75,7 +76,7 @@ func TestTerraformManagesTokenBoundKey(t *testing.T) {
 	harness.ReplaceInFile(t, example, "key_wo_version = 1", "key_wo_version = 2")
 	tf.run("apply -auto-approve", "0 added, 1 changed")
 	if keyInForce() == first {
-		t.Error("the key is the same")
+		t.Error("the key ID did not change after key_wo_version was increased, want a new key")
 	}
 
 	if err := os.Remove(filepath.Join(tf.dir, "terraform.tfstate")); err != nil {

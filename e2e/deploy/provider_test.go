@@ -99,7 +99,7 @@ func (tf *terraform) refuses(command string, want ...string) {
 	tf.t.Helper()
 	out, err := tf.try(strings.Fields(command)...)
 	if err == nil {
-		tf.t.Errorf("terraform %s: succeeded\n%s", command, out)
+		tf.t.Errorf("terraform %s succeeded, want it to fail:\n%s", command, out)
 	}
 	tf.says(command, out, want)
 }
@@ -109,7 +109,7 @@ func (tf *terraform) says(command, out string, want []string) {
 	tf.keepsNoSecret(command, out)
 	for _, text := range want {
 		if !strings.Contains(out, text) {
-			tf.t.Errorf("terraform %s: does not say %q:\n%s", command, text, out)
+			tf.t.Errorf("terraform %s: the output does not contain %q:\n%s", command, text, out)
 		}
 	}
 }
@@ -120,7 +120,7 @@ func (tf *terraform) addExamples(name string) (files []string) {
 	tf.t.Helper()
 	examples, err := filepath.Glob(filepath.Join(providerDir, "examples", "*", "*", name))
 	if err != nil || len(examples) == 0 {
-		tf.t.Fatalf("no examples %s: %v", name, err)
+		tf.t.Fatalf("found no example files named %s (error: %v), want at least one", name, err)
 	}
 
 	for _, from := range examples {

@@ -50,7 +50,7 @@ func (m listMesh) has(want ...string) {
 	slices.Sort(got)
 	slices.Sort(want)
 	if !slices.Equal(got, want) {
-		m.T.Fatalf("the mesh has %v, want %v", got, want)
+		m.T.Fatalf("resources in the mesh = %v, want %v", got, want)
 	}
 }
 
@@ -71,7 +71,8 @@ func (tf *terraform) warnsOnlyOfAccess(command string, want ...string) {
 	expected := strings.Count(out, "Warning: Provider development overrides") +
 		strings.Count(out, "Warning: This change ")
 	if err != nil || strings.Count(out, "Warning: ") > expected {
-		tf.t.Fatalf("terraform %s: failed (%v) or has another warning:\n%s", command, err, out)
+		tf.t.Fatalf("terraform %s: got error %v, want success with no warnings except about access changes:\n%s",
+			command, err, out)
 	}
 	tf.says(command, out, want)
 }
@@ -126,7 +127,7 @@ func configPlans(m listMesh) {
 	m.has("route/shop", "route/wiki", "service/ci", "service/reader", "policy/shop-admin")
 	tf.warnsOnlyOfAccess("plan -detailed-exitcode", "No changes")
 
-	t.Log("a Service that is in use goes away in the same change as its last reference")
+	t.Log("a Service that is in use is deleted in the same change as its last reference")
 	write("deploy", forbidDocument("shop"))
 	harness.ReplaceInFile(t, file, "title: Wiki", "title: Handbook")
 	tf.warnsOnlyOfAccess("apply -auto-approve", `~ title = "Wiki" -> "Handbook"`, `~ services = [`,
@@ -139,12 +140,12 @@ func configPlans(m listMesh) {
   answer: {status: 200}, title: Theirs, allow: [{services: [deploy]}]}`))
 	tf.refuses("apply old", "Route/shop: somebody changed it", "None of its documents were changed")
 
-	t.Log("drift shows by field")
+	t.Log("the plan shows drift field by field")
 	m.Run("delete", "policy", "shop-admin")
 	tf.run("apply -auto-approve", `- title = "Theirs"`, `+ "Policy/shop-admin" = {`, "reverts revision")
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	t.Log("mistakes fail in the plan")
+	t.Log("invalid documents are rejected during the plan")
 	write("deploy", forbidDocument("shopp"))
 	tf.refuses("plan", "The leader rejects the documents", "shopp")
 	write("deploy")
@@ -217,7 +218,7 @@ func configWithUnknownValues(m listMesh) {
 		`allow = [local.later.rule, { services = [local.later.service], methods = ["read"] }]`)
 	open := routeDocument("open", `title = local.later.service`, `allow = [{ anyone = true }]`)
 
-	t.Log("the run that creates the mesh checks what it can")
+	t.Log("the run that creates the mesh validates the documents whose values are already known")
 	tf.write(later(1), configBlock("main", shop, strings.Replace(forbidDocument("shop"), "http.under", "http.undr", 1)))
 	tf.refuses("plan", "Invalid Policy/shop-admin", "undr")
 
@@ -226,11 +227,11 @@ func configWithUnknownValues(m listMesh) {
 		"Route/open becomes public", "3 added")
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	t.Log("a policy is checked although its route is not known")
+	t.Log("a policy is validated even though its route has unknown values")
 	tf.write(later(2), configBlock("main", shop, open, serviceDocument("ci"), forbidDocument("shopp")))
 	tf.refuses("plan", "The leader rejects the documents", "shopp")
 
-	t.Log("the values turn out to be unchanged")
+	t.Log("the unknown values turn out to be unchanged, so nothing is committed")
 	tf.write(later(2), configBlock("main", shop, open, serviceDocument("ci"), forbidDocument("shop")))
 	if n := commitsOf(&m.CommandLine, func() { tf.run("apply -auto-approve", "cannot check all documents") }); n != 0 {
 		t.Errorf("the apply made %d commits, want none", n)

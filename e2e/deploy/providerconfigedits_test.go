@@ -190,14 +190,14 @@ func (e *configEditor) change(next editedMesh, want []string, command func()) {
 	e.t.Helper()
 	holdsThroughout(e.t, e.agrees(e.current, next), func() {
 		if n := commitsOf(&e.CommandLine, command); n > 1 {
-			e.t.Errorf("the change took %d commits", n)
+			e.t.Errorf("the change took %d commits, want at most 1", n)
 		}
 		harness.Eventually(e.t, harness.DoneWithin, "the proxy has the change", e.agrees(next, next))
 	})
 
 	want = slices.Sorted(slices.Values(slices.Concat(want, e.others)))
 	if got := e.resources(); !slices.Equal(got, want) {
-		e.t.Fatalf("the mesh has %v, want %v", got, want)
+		e.t.Fatalf("resources in the mesh = %v, want %v", got, want)
 	}
 	e.current = next
 }

@@ -31,7 +31,7 @@ func (tf *terraform) otherState() *terraform {
 func (m listMesh) leavesTheMeshAlone(steps func()) {
 	m.T.Helper()
 	if n := commitsOf(&m.CommandLine, steps); n != 0 {
-		m.T.Errorf("the configuration has changed %d times:\n%s", n, m.Run("history"))
+		m.T.Errorf("the configuration changed %d times, want no changes; history:\n%s", n, m.Run("history"))
 	}
 }
 
@@ -42,22 +42,22 @@ func TestTerraformConfigDeletesOnlyWhatItOwns(t *testing.T) {
 	shop, forbid, wiki := routeDocument("shop"), forbidDocument("shop"), routeDocument("wiki")
 	m.Run("apply", "-f", m.Write("theirs.yaml", "{kind: Service, name: theirs, groups: [a]}"))
 
-	t.Log("it does not overwrite another writer's resource")
+	t.Log("an iapmesh_config does not overwrite another writer's resource")
 	tf.write(configBlock("main", shop, serviceDocument("theirs")))
 	tf.refuses("plan", "already has a different Service/theirs", "terraform import ADDRESS main:Service/theirs")
 	tf.write(configBlock("main", shop, forbid, wiki, serviceDocument("ci")))
 	tf.run("apply -auto-approve")
 
-	t.Log("another state cannot use the name")
+	t.Log("another Terraform state cannot reuse the name of the iapmesh_config")
 	other.write(configBlock("main", serviceDocument("new")))
 	other.refuses("plan", `already has an iapmesh_config named "main"`)
 
-	t.Log("a plan announces a takeover, and claims nothing")
+	t.Log("a plan announces a takeover, but does not take ownership yet")
 	other.write(configBlock("other", shop))
 	other.run("plan", "takes over existing resources", `From the iapmesh_config named "main": Route/shop`)
 	tf.warnsOnlyOfAccess("plan -detailed-exitcode")
 
-	t.Log("after the takeover, the route keeps its forbid, and is not taken back")
+	t.Log("after the takeover, the route keeps its forbid policy, and the former owner does not take the route back")
 	tf.run("plan -destroy -out=old")
 	other.run("apply -auto-approve")
 	tf.refuses("apply old", "Route/shop stays in the mesh", "would lose the forbid in Policy/shop-admin")
@@ -67,7 +67,7 @@ func TestTerraformConfigDeletesOnlyWhatItOwns(t *testing.T) {
 	tf.write(configBlock("main", wiki))
 	tf.refuses("plan", "would lose the forbid in Policy/shop-admin")
 
-	t.Log("destroy keeps what others have taken over, or have created under the same name")
+	t.Log("destroy keeps resources that another writer has taken over or recreated under the same name")
 	other.write(configBlock("other", shop, forbid))
 	other.run("apply -auto-approve")
 	m.Run("delete", "service", "ci")
@@ -146,10 +146,10 @@ func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
 		return err == nil && broken.CompareAndSwap(false, true)
 	})).run("apply -auto-approve", "1 added")
 	if !broken.Load() {
-		t.Error("the connection did not break")
+		t.Error("the relay never cut the connection, want one cut after the commit")
 	}
 
-	t.Log("Terraform ends before it has saved an update")
+	t.Log("Terraform is interrupted before it saves an update to its state")
 	before := string(must.Get(os.ReadFile(state)))
 	tf.write(configBlock("main", serviceDocument("b"), serviceDocument("c")))
 	tf.run("apply -auto-approve")
@@ -162,7 +162,7 @@ func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
 	tf.run("apply -auto-approve", `- "Service/c"`)
 	m.has("service/b", "service/d")
 
-	t.Log("Terraform ends before it has saved the creation")
+	t.Log("Terraform is interrupted before it saves the creation to its state")
 	must.Do(t, os.Remove(state))
 	tf.run("apply -auto-approve", "1 added")
 
@@ -302,7 +302,7 @@ func migrateToConfig(t *testing.T, g guardedPaths, old *terraform) {
 			tf.run("apply -auto-approve", "1 added, 0 changed, 0 destroyed",
 				"From another Terraform resource: Policy/app-admin, Route/app, Zone/app")
 		}); n != 0 {
-			t.Errorf("the migration has changed the configuration %d times", n)
+			t.Errorf("the migration changed the configuration %d times, want no changes", n)
 		}
 
 		tf.write(config)
@@ -331,7 +331,7 @@ func holdsThroughout(t *testing.T, check func() error, steps func()) {
 	defer func() {
 		stop()
 		if err := <-done; err != nil {
-			t.Errorf("during the change: %v", err)
+			t.Errorf("a check that must hold throughout the change failed: %v", err)
 		}
 	}()
 	steps()

@@ -27,7 +27,7 @@ func TestTerraformConfigWarnsOfEmptiedArguments(t *testing.T) {
 		tf.write(block("config", "main", append(arguments, `name = "main"`)...))
 	}
 
-	t.Log("files that never had a document are not blamed for a deletion")
+	t.Log("a files argument that never had a document causes no warning when a resource is deleted")
 	write(strings.Replace(documents, "[", "["+serviceDocument("ci")+",", 1), files("none/*.yaml"))
 	tf.saysNothingOf("apply -auto-approve", noDocuments)
 	write(documents, files("none/*.yaml"))
@@ -56,7 +56,7 @@ func TestTerraformConfigWarnsOfEmptiedArguments(t *testing.T) {
 		Replace(string(example)))
 	tf.refuses("plan", "Resource precondition failed", "matches no files")
 
-	t.Log("the documented way to delete everything needs no explanation")
+	t.Log("the documented way to delete everything causes no warning")
 	write("documents = []")
 	tf.saysNothingOf("apply -auto-approve", noDocuments)
 	m.has()
@@ -71,7 +71,7 @@ func TestTerraformConfigWarnsOncePerCommand(t *testing.T) {
 		t.Helper()
 		out, err := tf.try(strings.Fields(command)...)
 		if err != nil || strings.Contains(out, "similar warning") {
-			t.Fatalf("terraform %s: failed (%v) or repeats a warning:\n%s", command, err, out)
+			t.Fatalf("terraform %s: got error %v, want success with no repeated warnings:\n%s", command, err, out)
 		}
 
 		for _, text := range texts {
@@ -122,7 +122,8 @@ func TestReleaseConfigNamesTheRepairOfAStoppedMesh(t *testing.T) {
 	out, err := tf.try("plan")
 	repairs := regexp.MustCompile(`terraform (apply -target=\S+ -replace=\S+)`).FindAllStringSubmatch(out, -1)
 	if err == nil || len(repairs) != 2 {
-		t.Fatalf("terraform plan: succeeded, or does not name the repair for both resources:\n%s", out)
+		t.Fatalf("terraform plan: got error %v and %d repair commands, want a failure with one for each of the 2 resources:\n%s",
+			err, len(repairs), out)
 	}
 	tf.run(repairs[0][1]+" -auto-approve", "1 added, 0 changed, 1 destroyed")
 }

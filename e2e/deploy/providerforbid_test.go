@@ -50,7 +50,7 @@ func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 		count := <-statuses
 		t.Logf("responses by status: %v", count)
 		if count[http.StatusOK] > 0 || count[http.StatusForbidden] == 0 {
-			t.Error("the path was not forbidden throughout")
+			t.Errorf("responses to the forbidden path by status = %v, want no 200 and at least one 403", count)
 		}
 	}()
 

@@ -64,7 +64,7 @@ func TestTerraformTakesOwnershipOfImportOnApply(t *testing.T) {
 	tf.write(importedBlocks("lifecycle { ignore_changes = [tags] }"), importBlock("iapmesh_route.hr", "hr"))
 	tf.run("plan -out=plan", "Terraform will take over", "1 to import, 0 to add, 3 to change")
 	if n := m.owned(); n != 0 {
-		t.Fatalf("before the apply, %d resources have an owner", n)
+		t.Fatalf("before the apply, %d resources have an owner, want 0", n)
 	}
 
 	tf.run("apply plan", "Terraform now manages", "1 imported, 0 added, 3 changed")
@@ -82,7 +82,7 @@ func TestTerraformTakesOwnershipOfImportOnApply(t *testing.T) {
 	tf.run("apply -auto-approve", "1 imported, 0 added, 0 changed")
 	tf.run("destroy -auto-approve", "3 destroyed")
 	if all := m.Run("get", "all", "-o", "name"); len(strings.Fields(all)) != 2 {
-		t.Errorf("after destroy, the mesh has more than the Settings and one route:\n%s", all)
+		t.Errorf("resources after destroy:\n%s\nwant only the Settings and one route", all)
 	}
 }
 

@@ -131,7 +131,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 
 	// One key is used up, one has expired, and one is rotated. Terraform also switches to a different profile.
 	<-expiring
-	harness.Eventually(t, harness.ReadyWithin, "a key has expired", func() error {
+	harness.Eventually(t, harness.ReadyWithin, "the key \"short\" has expired", func() error {
 		if keys := m.Run("get", "keys", "--all"); !regexp.MustCompile(`\bshort\b.* expired\b`).MatchString(keys) {
 			return errors.New(keys)
 		}
@@ -171,7 +171,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	tf.env = append(tf.env, "TF_VAR_short_version=2", "TF_VAR_short_ttl=1h")
 	tf.run("apply -auto-approve", "0 added, 2 changed")
 	if keys := m.Run("get", "keys"); !regexp.MustCompile(`\bshort\b.* active +proxy\(private\)`).MatchString(keys) {
-		t.Errorf("a key that has expired has no successor:\n%s", keys)
+		t.Errorf("the expired key \"short\" was not replaced by an active key:\n%s", keys)
 	}
 
 	m.Run("key", "revoke", "handed-over", "--cascade", "keep", "--reason", "in a build log")
@@ -191,14 +191,14 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	for line := range strings.Lines(m.Run("get", "keys", "--all")) {
 		if (strings.Contains(line, "handed-over") || strings.Contains(line, "eu-west-proxies")) &&
 			!strings.Contains(line, "revoked") && !strings.Contains(line, "retired") {
-			t.Errorf("after destroy, a key still works: %s", line)
+			t.Errorf("after destroy, a key is neither revoked nor retired: %s", line)
 		}
 	}
 	if got := m.Run("describe", "node", "eu-west-2"); !strings.Contains(got, " active") {
-		t.Errorf("after destroy, the node that joined does not run on:\n%s", got)
+		t.Errorf("after destroy, the node that joined is not active, want it to stay active:\n%s", got)
 	}
 	if got := m.Run("describe", "group", "proxies"); strings.Contains(got, "shop-client") {
-		t.Errorf("after destroy, there are still secrets:\n%s", got)
+		t.Errorf("after destroy, the secret shop-client still exists, want it deleted:\n%s", got)
 	}
 }
 
@@ -236,7 +236,7 @@ func (tf *terraform) keepsNoSecret(command, out string) {
 	for name, text := range texts {
 		for _, secret := range tf.secrets {
 			if strings.Contains(text, secret) {
-				tf.t.Errorf("after terraform %s, %s holds %q", command, name, secret)
+				tf.t.Errorf("after terraform %s, %s contains the secret %q, want no secrets", command, name, secret)
 			}
 		}
 	}
@@ -259,12 +259,12 @@ func TestTerraformExamplesAreRun(t *testing.T) {
 
 	examples, err := filepath.Glob(filepath.Join(providerDir, "examples", "*", "*", "*"))
 	if err != nil || len(examples) == 0 {
-		t.Fatalf("no examples: %v", err)
+		t.Fatalf("found no provider examples (error: %v), want at least one", err)
 	}
 
 	for _, example := range examples {
 		if !slices.Contains(run, filepath.Base(example)) {
-			t.Errorf("no test runs %s", example)
+			t.Errorf("no test runs the example %s; add a test and list the file name here", example)
 		}
 	}
 }

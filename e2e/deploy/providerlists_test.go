@@ -80,7 +80,7 @@ func everyKind(t *testing.T) []listBlock {
 
 	for _, kind := range resource.Kinds() {
 		if kind != "Settings" && !slices.ContainsFunc(blocks, func(b listBlock) bool { return b.kind == kind }) {
-			t.Errorf("add a list of %s", kind)
+			t.Errorf("everyKind has no list block for the kind %s; add one", kind)
 		}
 	}
 	return blocks
@@ -162,7 +162,7 @@ func (m listMesh) equals(blocks []listBlock, apps ...string) {
 			doc := must.Get(resource.Parse("list", fmt.Appendf(nil, `{"kind": %q, %s}`, b.kind, fields)))[0]
 			want = append(want, strings.ToLower(doc.Ref().String()))
 			if !strings.Contains(inForce, hex.EncodeToString(doc.Hash[:])) {
-				m.T.Errorf("the mesh does not have %s as the files have it", doc.Ref())
+				m.T.Errorf("%s is missing from the mesh or differs from its definition in the Terraform files", doc.Ref())
 			}
 		}
 	}
@@ -170,7 +170,7 @@ func (m listMesh) equals(blocks []listBlock, apps ...string) {
 	got := slices.Sorted(strings.FieldsSeq(strings.ToLower(m.Run("get", "all", "-o", "name"))))
 	slices.Sort(want)
 	if diff := cmp.Diff(want, got); diff != "" {
-		m.T.Fatalf("the resources of the mesh (-want +got):\n%s", diff)
+		m.T.Fatalf("resources in the mesh differ (-want +got):\n%s", diff)
 	}
 }
 
@@ -268,7 +268,7 @@ func (m listMesh) deleteSecretsLeftBy(failedApplies, apps []string) {
 	for _, match := range warning.FindAllStringSubmatch(strings.Join(failedApplies, "\n"), -1) {
 		secret, app := match[1], match[2]
 		if !slices.Contains(apps, app) && strings.Contains(m.Run("get", "secrets"), secret) {
-			m.T.Logf("a failed apply has left %s", secret)
+			m.T.Logf("deleting the secret %s, which a failed apply left behind", secret)
 			m.Run("delete", "secret", secret)
 		}
 	}
@@ -297,7 +297,7 @@ func applyRandomEdits(t *testing.T, program string, seed uint64) {
 				break
 			}
 			if n >= maxApplies && (n > 1 || !onlyKeyNamesAreTaken(out)) {
-				t.Fatal(out)
+				t.Fatalf("terraform apply failed on attempt %d of %d:\n%s", n, maxApplies, out)
 			}
 			failedApplies = append(failedApplies, out)
 		}

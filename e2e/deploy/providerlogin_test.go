@@ -79,20 +79,20 @@ func TestTerraformWithCILogin(t *testing.T) {
 	}
 	tf.refuses("apply -auto-approve", "service/plan", "viewer")
 
-	t.Log("main applies, and its token works once")
+	t.Log("the main branch can apply, and its token works only once")
 	token := tokenOf("main")
 	login("apply", token, "role owner")
 	login("apply", token, "the token has already been used")
 	tf.run("apply -auto-approve", "1 added")
 	m.Run("get", "service", "reports")
 
-	t.Log("a deletion names the keys that it strands")
+	t.Log("the plan for deleting a Service lists the keys that would lose their Service")
 	m.Run("issue", "key", "--name", "nightly", "--service", "reports", "--key-out", filepath.Join(job.Dir, "nightly.key"))
 	tf.run("plan -destroy", "Side effects of the change to Service/reports", "nightly")
 
 	teams{t, m, console, platform}.run(tf)
 
-	t.Log("a session that has ended prints the login command")
+	t.Log("after the session is revoked or expires, the error shows the login command")
 	command := "run: iapmesh admin login " + console + " --profile-out " + job.Profile +
 		" --service apply --token-file -"
 
@@ -101,7 +101,7 @@ func TestTerraformWithCILogin(t *testing.T) {
 		began := time.Now()
 		tf.refuses("plan", why, command)
 		if took := time.Since(began); took >= time.Minute {
-			t.Errorf("the provider kept retrying for %s", took)
+			t.Errorf("the provider kept retrying for %s, want it to fail in less than a minute", took)
 		}
 	}
 

@@ -66,7 +66,7 @@ func TestTerraformAppliesManualExamples(t *testing.T) {
 		inForce := m.Run("get", "all", "-o", "json")
 		for _, d := range docs {
 			if !strings.Contains(inForce, hex.EncodeToString(d.Hash[:])) {
-				t.Errorf("%s: the mesh does not have %s as the page has it", page, d.Ref())
+				t.Errorf("%s: %s is missing from the mesh or differs from the page's example", page, d.Ref())
 			}
 		}
 
@@ -76,7 +76,8 @@ func TestTerraformAppliesManualExamples(t *testing.T) {
 	}
 
 	if applied < 10 {
-		t.Errorf("only %d pages have resources: does the pattern still fit?", applied)
+		t.Errorf("found resources on only %d pages, want at least 10; check that yamlExample still matches the examples",
+			applied)
 	}
 }
 

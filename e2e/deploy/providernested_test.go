@@ -131,7 +131,7 @@ func TestTerraformUsernames(t *testing.T) {
 	tf.run("apply -auto-approve", "2 added", "they can impersonate each other")
 	tf.run("plan -detailed-exitcode", "No changes")
 	if got := m.Run("get", "route", "git", "-o", "yaml"); !strings.Contains(got, "bare_groups: true") {
-		t.Errorf("the route lacks bare_groups:\n%s", got)
+		t.Errorf("the stored route does not contain \"bare_groups: true\":\n%s", got)
 	}
 
 	tf.run("destroy -auto-approve", "2 destroyed")
@@ -162,17 +162,17 @@ func TestTerraformNestedAttributes(t *testing.T) {
 	tf.run("plan -detailed-exitcode", "No changes")
 
 	if got := m.Run("get", "route", "b", "-o", "yaml"); !strings.Contains(got, "mfa: 168h") {
-		t.Errorf("the mesh has\n%s", got)
+		t.Errorf("stored route b:\n%s\nwant it to contain \"mfa: 168h\"", got)
 	}
 	fleet := m.Run("get", "route", "fleet", "-o", "yaml")
 	for _, want := range []string{"server: web-2", "web-*", "(own)", "domain: example.com"} {
 		if !strings.Contains(fleet, want) {
-			t.Errorf("the fleet lacks %s:\n%s", want, fleet)
+			t.Errorf("the stored route \"fleet\" does not contain %q:\n%s", want, fleet)
 		}
 	}
 
 	if got := m.Run("get", "route", "cluster", "-o", "yaml"); !strings.Contains(got, "kubernetes: {}") {
-		t.Errorf("an object without keys is lost:\n%s", got)
+		t.Errorf("the stored route \"cluster\" lost its empty object, want \"kubernetes: {}\":\n%s", got)
 	}
 
 	// When a rule is changed outside Terraform, the plan shows only that change.

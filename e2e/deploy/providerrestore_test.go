@@ -82,7 +82,8 @@ func (f failedDeletions) fails(command string, want ...string) string {
 
 	printed := regexp.MustCompile(`iapmesh apply( --delete \S+)+`).FindAllString(out, -1)
 	if err == nil || len(printed) == 0 || strings.Contains(out, "ACCESS MAY BE OPEN") {
-		f.T.Fatalf("terraform %s: want an error with a command, got %v:\n%s", command, err, out)
+		f.T.Fatalf("terraform %s: got error %v, want a failure that recommends an iapmesh command and does not say that access may be open:\n%s",
+			command, err, out)
 	}
 	return printed[len(printed)-1]
 }
@@ -92,7 +93,7 @@ func (f failedDeletions) shell(command string) {
 	cmd := exec.CommandContext(f.T.Context(), "sh", "-c", `iapmesh() { "$0" "$@"; }; `+command, harness.Binary(f.T))
 	cmd.Env = f.tf.env
 	if out, err := cmd.CombinedOutput(); err != nil {
-		f.T.Fatalf("%s: %v\n%s", command, err, out)
+		f.T.Fatalf("shell command %q failed: %v\n%s", command, err, out)
 	}
 }
 
@@ -101,7 +102,7 @@ func (f failedDeletions) lacks(names ...string) {
 	all := strings.ToLower(f.Run("get", "all", "-o", "name")) + "\n"
 	for _, name := range names {
 		if strings.Contains(all, name+"\n") {
-			f.T.Errorf("the mesh still has %s", name)
+			f.T.Errorf("the mesh still has %s, want it deleted", name)
 		}
 	}
 }
@@ -165,7 +166,7 @@ func TestTerraformRestoresRouteForbidPolicies(t *testing.T) {
 		return forbidStatement(route, `== Route::"${iapmesh_route.`+route+`.name}"`, inAdminPath)
 	}
 
-	t.Log("two routes that share a policy fail at the same time")
+	t.Log("the deletions of two routes that share a policy fail concurrently")
 	tf.write(f.app("a"), f.app("b"), policyBlock("both", on("a")+on("b")))
 	tf.run("apply -auto-approve")
 	unpin := f.pin("a", "b")

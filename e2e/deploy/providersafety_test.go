@@ -32,7 +32,7 @@ func (tf *terraform) saysNothingOf(command string, texts ...string) {
 	out, err := tf.try(strings.Fields(command)...)
 	for _, text := range texts {
 		if err != nil || strings.Contains(out, text) {
-			tf.t.Errorf("terraform %s: failed (%v) or says %q:\n%s", command, err, text, out)
+			tf.t.Errorf("terraform %s: got error %v, want success and output without %q:\n%s", command, err, text, out)
 		}
 	}
 }
@@ -76,7 +76,7 @@ func (g guardedPaths) parts(prefix string, n int) string {
 func (g guardedPaths) hasParts(n int) {
 	g.T.Helper()
 	if got := strings.Count(g.Run("get", "routes", "-o", "name"), "part-"); got != n {
-		g.T.Fatalf("the mesh has %d of the routes, want %d", got, n)
+		g.T.Fatalf("the mesh has %d routes named part-*, want %d", got, n)
 	}
 }
 
@@ -110,7 +110,7 @@ func (g guardedPaths) keepsAnaOut(paths []string, steps func()) {
 	defer func() {
 		stop()
 		if err := <-done; err != nil {
-			g.T.Errorf("Ana was not denied throughout: %v", err)
+			g.T.Errorf("a request by Ana was not denied during the change: %v", err)
 		}
 	}()
 
@@ -177,7 +177,7 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 	})
 
 	if got := g.Run("get", "all", "-o", "name"); strings.Count(got, "-2\n") != 7 || strings.Contains(got, "/vault\n") {
-		t.Errorf("after the renames, the mesh has:\n%s", got)
+		t.Errorf("resources after the renames:\n%s\nwant 7 names that end in -2, and no route \"vault\"", got)
 	}
 }
 
@@ -342,7 +342,8 @@ func TestTerraformPlanShowsTheDryRun(t *testing.T) {
 	out, err := fresh.as("not-yet").try("plan")
 	warnings := strings.Count(out, "Warning: ") - strings.Count(out, "Warning: Provider development overrides")
 	if err != nil || warnings != 1 {
-		t.Errorf("plan without a profile: %v, with %d warnings, want 1:\n%s", err, warnings, out)
+		t.Errorf("plan without a profile: got error %v and %d warnings, want success with 1 warning:\n%s",
+			err, warnings, out)
 	}
 	fresh.says("plan", out, []string{"3 to add", "expected if this run creates the mesh", "not-yet.json does not"})
 }

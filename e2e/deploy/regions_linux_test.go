@@ -97,7 +97,7 @@ func (g *guideMesh) installsThreeNodes() {
 	first.eventually("cat /etc/iapmesh/mesh.yaml", ", region: main")
 	keys := first.eventually("iapmesh get keys", "exhausted")
 	if !regexp.MustCompile(`\A.*\nsetup +exhausted .*\n\z`).Match(keys) {
-		g.t.Errorf("setup left a usable key behind:\n%s", keys)
+		g.t.Errorf("keys after setup:\n%s\nwant only the key \"setup\", exhausted", keys)
 	}
 
 	section, blocks := guideSection(g.t, "install.md", moreNodesHeading, 2)
@@ -105,10 +105,10 @@ func (g *guideMesh) installsThreeNodes() {
 	key := regexp.MustCompile(`iapk_\w+`).FindString(shown)
 	join := regexp.MustCompile(`iapmesh setup --join[^\r]*`).FindString(shown)
 	if key == "" || join == "" || !strings.Contains(blocks[1], join+" --console\n") {
-		g.t.Fatalf("expected a key and the guide's join command:\n%s", shown)
+		g.t.Fatalf("the output lacks a provisioning key or the join command that the guide shows:\n%s", shown)
 	}
 	if !strings.HasSuffix(first.nodeYAML(), ownSettings) {
-		g.t.Fatalf("setup --open lost settings:\n%s", first.nodeYAML())
+		g.t.Fatalf("node.yaml lost the user's own settings after setup --open:\n%s", first.nodeYAML())
 	}
 
 	for i, here := range []*strings.Replacer{
@@ -125,7 +125,7 @@ func (g *guideMesh) installsThreeNodes() {
 		shown := m.follows(blocks[1], answers...)
 		ports := fmt.Sprintf("%s:7443 (TCP), %[1]s:7946 (TCP), %[1]s:7946 (UDP)", m.address)
 		if strings.Contains(shown, key[22:40]) || strings.Contains(shown, "warning") || !strings.Contains(shown, ports) {
-			g.t.Errorf("setup showed the key or a warning, or did not check the ports:\n%s", shown)
+			g.t.Errorf("output of setup --join:\n%s\nwant no key, no warning, and a check of the ports %s", shown, ports)
 		}
 	}
 
@@ -168,7 +168,7 @@ func (g *guideMesh) browserAt(m *guideMachine) dev.Config {
 // survivesLossOf crashes a machine and drops its packets. It then checks that sign-in, the application, the
 // audit log and administration still work on the other machines.
 func (g *guideMesh) survivesLossOf(lost, admin *guideMachine) {
-	g.t.Logf("losing %s", lost.name)
+	g.t.Logf("crashing the machine %s", lost.name)
 	survivors := slices.DeleteFunc(slices.Clone(g.machines), func(m *guideMachine) bool { return m == lost })
 	query := "iapmesh query audit -o json --decision allow --node " + lost.name + " --aggregator "
 
@@ -237,7 +237,7 @@ func (m *guideMachine) writesOff(lost *guideMachine) {
 
 func (m *guideMachine) awaitsVoters(count int) {
 	m.t.Helper()
-	harness.Eventually(m.t, 2*time.Minute, "the control nodes vote", func() error {
+	harness.Eventually(m.t, 2*time.Minute, "the mesh has the expected number of live voters", func() error {
 		out, err := m.output("iapmesh status -o json")
 		var status iapmeshv1.Status
 		if err := errors.Join(err, protojson.UnmarshalOptions{DiscardUnknown: true}.Unmarshal(out, &status)); err != nil {

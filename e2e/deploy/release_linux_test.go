@@ -36,14 +36,14 @@ func TestRelease(t *testing.T) {
 	sums := exec.Command("sha256sum", "--check", "--quiet", "SHA256SUMS")
 	sums.Dir = dist
 	if out, err := sums.CombinedOutput(); err != nil {
-		t.Fatalf("checksums: %v: %s", err, out)
+		t.Fatalf("verify SHA256SUMS of the release: %v: %s", err, out)
 	}
 
 	m := bootDebian(t, os.Getenv("IAPMESH_DEBIAN"))
 	for name, from := range map[string]string{"previous": os.Getenv("IAPMESH_PREVIOUS"), "next": dist} {
 		found, err := filepath.Glob(filepath.Join(from, "*_amd64.deb"))
 		if err != nil || len(found) != 1 {
-			t.Fatalf("packages in %q: %q, %v", from, found, err)
+			t.Fatalf("packages in %q = %q (error: %v), want exactly one", from, found, err)
 		}
 		deb, err := os.ReadFile(found[0])
 		if err != nil {
@@ -54,12 +54,12 @@ func TestRelease(t *testing.T) {
 
 	m.does("dpkg --install /root/previous.deb")
 	if got := m.does("systemctl is-active iapmesh || true"); got != "inactive" {
-		t.Errorf("before it is configured, the unit is %s", got)
+		t.Errorf("state of the systemd unit before it is configured = %s, want inactive", got)
 	}
 
 	previous := m.does("iapmesh --version")
 	if !strings.HasPrefix(previous, "iapmesh version v") {
-		t.Errorf("%s", previous)
+		t.Errorf("iapmesh --version = %q, want the prefix \"iapmesh version v\"", previous)
 	}
 
 	authority, err := ca.Open(t.TempDir())
@@ -78,27 +78,27 @@ func TestRelease(t *testing.T) {
 	m.does("systemctl enable --now iapmesh")
 	first := m.serves()
 	if got := m.does("stat -c %U /proc/" + first); got != "iapmesh" {
-		t.Errorf("the node runs as %s", got)
+		t.Errorf("the node runs as the user %s, want iapmesh", got)
 	}
 
 	stop := m.requests()
 	m.does("dpkg --install /root/next.deb")
 	if m.serves() == first || m.does("iapmesh --version") == previous {
-		t.Error("after an upgrade, the old program still runs")
+		t.Error("the process ID or the version did not change after the upgrade, want the new binary to run")
 	}
 	stop()
 
 	head, err := exec.Command("git", "rev-parse", "HEAD").Output()
 	if got := m.does("iapmesh --version"); err != nil || !strings.HasSuffix(got+"\n", " commit "+string(head)) {
-		t.Errorf("the package prints %q, and was built from %s (%v)", got, head, err)
+		t.Errorf("iapmesh --version = %q, want it to end with the commit %s (git error: %v)", got, head, err)
 	}
 	if text := m.does("cat /etc/iapmesh/node.yaml"); text != strings.TrimSpace(releasedNode) {
-		t.Errorf("after an upgrade, node.yaml is %s", text)
+		t.Errorf("node.yaml after the upgrade = %q, want it unchanged", text)
 	}
 
 	m.does("dpkg --remove iapmesh")
 	if got := m.does("systemctl is-active iapmesh || true; ls -d /var/lib/iapmesh"); got != "inactive\n/var/lib/iapmesh" {
-		t.Errorf("after the removal: %s", got)
+		t.Errorf("unit state and data directory after removal = %q, want inactive and /var/lib/iapmesh kept", got)
 	}
 	m.does("dpkg --purge iapmesh && [ ! -e /var/lib/iapmesh ]")
 }
@@ -109,7 +109,7 @@ func TestReleaseImage(t *testing.T) {
 	harness.NeedsReleaseTools(t, "skopeo")
 	root, user := unpackImage(t)
 	if _, err := os.Stat(filepath.Join(root, "usr/bin/iapmesh")); err != nil || user != "65532:65532" {
-		t.Errorf("the image runs as %q: %v", user, err)
+		t.Errorf("image user = %q, stat of usr/bin/iapmesh: %v; want 65532:65532 and an existing binary", user, err)
 	}
 }
 
@@ -121,7 +121,7 @@ func unpackImage(t *testing.T) (root, user string) {
 	root = t.TempDir()
 	found, err := filepath.Glob(filepath.Join(os.Getenv("IAPMESH_RELEASE"), "*.oci.tar"))
 	if err != nil || len(found) != 1 {
-		t.Fatalf("images %q, %v", found, err)
+		t.Fatalf("OCI archives in the release = %q (error: %v), want exactly one", found, err)
 	}
 	if err := harness.Exec("skopeo", "copy", "oci-archive:"+found[0], "dir:"+dir); err != nil {
 		t.Fatal(err)
@@ -158,7 +158,7 @@ func unpackImage(t *testing.T) (root, user string) {
 	}
 	for _, path := range own {
 		if authority, err := os.ReadFile(path); err != nil || bytes.Contains(trusted, bytes.TrimSpace(authority)) {
-			t.Errorf("the image trusts an authority that only this machine trusts: %s, %v", path, err)
+			t.Errorf("the image trusts this machine's local CA %s, want it left out (read error: %v)", path, err)
 		}
 	}
 	return root, config.Config.User
@@ -193,11 +193,11 @@ func bootDebian(t *testing.T, archive string) *debian {
 			_ = nspawn.Process.Kill()
 		}
 		if err := nspawn.Wait(); t.Failed() {
-			t.Logf("the container ended: %v\n%s", err, &log)
+			t.Logf("the container exited with error %v; its output:\n%s", err, &log)
 		}
 	})
 
-	harness.Eventually(t, time.Minute, "systemd runs", func() error {
+	harness.Eventually(t, time.Minute, "systemd has finished booting the container", func() error {
 		children, err := exec.Command("pgrep", "-P", strconv.Itoa(nspawn.Process.Pid)).Output()
 		pid := strings.TrimSpace(string(children))
 		if err != nil || pid == "" {
@@ -219,7 +219,7 @@ func (m *debian) does(command string) string {
 	out, err := exec.Command("nsenter", "-t", m.init, "-a", "sh", "-ec", command).CombinedOutput()
 	if err != nil {
 		journal, _ := exec.Command("nsenter", "-t", m.init, "-a", "journalctl", "-n", "40", "-u", "iapmesh").Output()
-		m.t.Fatalf("%s: %v: %s\n%s", command, err, out, journal)
+		m.t.Fatalf("command %q failed in the container: %v: %s\njournal:\n%s", command, err, out, journal)
 	}
 	return strings.TrimSpace(string(out))
 }
@@ -249,7 +249,7 @@ func (m *debian) requests() (stop func()) {
 				"--retry", "15", "--retry-delay", "1", "--retry-connrefused",
 				"https://127.0.0.1/").CombinedOutput()
 			if err != nil || !strings.HasSuffix(string(out), "404") {
-				m.t.Errorf("during the upgrade: %v: %s", err, out)
+				m.t.Errorf("request during the upgrade: got error %v and output %q, want status 404", err, out)
 				return
 			}
 			n++
@@ -258,7 +258,7 @@ func (m *debian) requests() (stop func()) {
 	return func() {
 		close(done)
 		if n := <-ended; n < 3 {
-			m.t.Errorf("only %d requests were answered during the upgrade", n)
+			m.t.Errorf("%d requests were answered during the upgrade, want at least 3", n)
 		}
 	}
 }

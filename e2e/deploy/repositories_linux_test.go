@@ -75,7 +75,8 @@ func (c *customer) registry() *http.ServeMux {
 	before, _, found := strings.Cut(string(sums), "  "+name+"_linux_amd64.zip\n")
 	if err := errors.Join(err, err2, err3, err4, json.Unmarshal(text, &manifest)); err != nil || !found ||
 		!strings.Contains(string(sums), name+"_manifest.json\n") {
-		c.t.Fatalf("the provider's release: %v\n%s", err, sums)
+		c.t.Fatalf("read the provider's release files: got error %v, want no error and a SHA256SUMS that lists the linux_amd64 zip and the manifest:\n%s",
+			err, sums)
 	}
 
 	values := strings.NewReplacer("$VERSION", c.next.semantic, "$NAME", name, "$KEY", string(armor),
@@ -111,14 +112,15 @@ func (c *customer) try(script string) (string, error) {
 func (c *customer) sees(script, want string) {
 	c.t.Helper()
 	if out, err := c.try(script); err != nil || !strings.Contains(out, want) {
-		c.t.Fatalf("%s: want %q, got %v: %s", script, want, err, out)
+		c.t.Fatalf("script %q: got error %v and output %q, want success and output that contains %q",
+			script, err, out, want)
 	}
 }
 
 func (c *customer) refuses(script, why string) {
 	c.t.Helper()
 	if out, err := c.try(script); err == nil || !strings.Contains(out, why) {
-		c.t.Errorf("%s: want a failure with %q, got %v: %s", script, why, err, out)
+		c.t.Errorf("script %q: got error %v and output %q, want a failure that contains %q", script, err, out, why)
 	}
 }
 
@@ -135,7 +137,7 @@ func (c *customer) gets(to string, files ...string) {
 func (c *customer) runs(r signedRelease) {
 	c.t.Helper()
 	if err := harness.Exec("cmp", c.root+"/usr/bin/iapmesh", r.dir+"/iapmesh-linux-amd64"); err != nil {
-		c.t.Error(err)
+		c.t.Errorf("the installed binary differs from the release's binary: %v", err)
 	}
 	c.sees("runuser -u iapmesh iapmesh version; systemctl is-enabled iapmesh || true", "disabled")
 }
@@ -259,7 +261,7 @@ func helmInstallsSigned(t *testing.T, previous, next signedRelease) {
 		got := k.Does(`helm list -o json | jq -r '.[] | "\(.status) \(.chart) \(.app_version)"'
 			kubectl get statefulsets -o name`)
 		if want := "deployed iapmesh-" + r.semantic + " " + r.semantic + "\nstatefulset.apps/mesh"; got != want {
-			t.Errorf("got\n%s\nwant\n%s", got, want)
+			t.Errorf("Helm releases and StatefulSets after the install:\n%s\nwant:\n%s", got, want)
 		}
 	}
 

@@ -76,13 +76,14 @@ func TestRoutesGuideFollowsTutorial(t *testing.T) {
 	}
 	defer res.Body.Close()
 	if body := string(must.Get(io.ReadAll(res.Body))); body != "the tracker" {
-		t.Errorf("after signing in, got status %d:\n%s", res.StatusCode, body)
+		t.Errorf("after signing in, got status %d and body %q, want \"the tracker\"", res.StatusCode, body)
 	}
 
 	// doctor fails, because of the self-signed certificates that the guide mentions.
 	report, _ := m.Try("doctor")
 	if !strings.Contains(report, "self-signed") || strings.Contains(report, "FINDING: redirect address") {
-		t.Errorf("want a finding about the certificates, and none about redirect URIs, got:\n%s", report)
+		t.Errorf("output of doctor:\n%s\nwant a finding about self-signed certificates, and none about redirect URIs",
+			report)
 	}
 }
 

@@ -43,7 +43,7 @@ func TestSetupInATerminal(t *testing.T) {
 	first.Types("\x03")
 	first.Ends(1)
 	if mode, err := unix.IoctlGetTermios(int(first.Keys.Fd()), unix.TCGETS); err != nil || mode.Lflag&unix.ECHO == 0 {
-		t.Errorf("after Ctrl-C, the terminal does not show what is typed: %v", err)
+		t.Errorf("terminal echo is off after Ctrl-C at the secret prompt, want it restored (ioctl error: %v)", err)
 	}
 
 	began := time.Now()
@@ -57,7 +57,7 @@ func TestSetupInATerminal(t *testing.T) {
 		"set secret apps-certificate": true, "the-secret": false, "warning": false,
 	} {
 		if strings.Contains(shown, text) != want {
-			t.Errorf("the terminal shows %q: %t, want %t", text, !want, want)
+			t.Errorf("the output of setup contains %q = %t, want %t", text, !want, want)
 		}
 	}
 
@@ -65,7 +65,7 @@ func TestSetupInATerminal(t *testing.T) {
 	start, _, _ = strings.Cut(start, "\r")
 	harness.OpenTerminal(t, iapmesh(strings.Fields(start)...))
 	n.signsIn(dev.Config{}, began)
-	harness.Eventually(t, time.Minute, "the audit log has the user", func() error {
+	harness.Eventually(t, time.Minute, "the audit log has a record of the user", func() error {
 		out, err := iapmesh("query", "audit").CombinedOutput()
 		if err != nil || !strings.Contains(string(out), n.user.Username) {
 			return errors.Join(err, errors.New(string(out)))
@@ -75,10 +75,11 @@ func TestSetupInATerminal(t *testing.T) {
 
 	if out, err := iapmesh("diff", "-f", filepath.Join("etc", "mesh.yaml"), "--requests", "0", "-o", "json").
 		Output(); err != nil || strings.Count(string(out), `"unchanged"`) != 3 {
-		t.Errorf("mesh.yaml is not what is in force: %v: %s", err, out)
+		t.Errorf("diff of the generated mesh.yaml: got error %v, want 3 unchanged resources: %s", err, out)
 	}
 
 	if out, err := iapmesh(setup...).CombinedOutput(); err == nil || !strings.Contains(string(out), "is not empty") {
-		t.Errorf("a second setup: %v: %s", err, out)
+		t.Errorf("running setup a second time: got error %v and output %q, want a failure that contains \"is not empty\"",
+			err, out)
 	}
 }

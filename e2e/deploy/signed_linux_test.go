@@ -39,7 +39,8 @@ func TestReleaseIsSigned(t *testing.T) {
 		want := "SHA256SUMS.sig\niapmesh.asc\nregistry\nrepository"
 		added := strings.Fields(strings.ReplaceAll(string(got), "Only in "+next.dir+": ", ""))
 		if slices.Sort(added); strings.Join(added, "\n") != want {
-			t.Errorf("got\n%s\nwant only\n%s", got, want)
+			t.Errorf("differences between the unsigned and the signed release:\n%s\nwant only these added files:\n%s",
+				got, want)
 		}
 	})
 	t.Run("make signs only with a key", makeSignsOnlyWithAKey)
@@ -68,7 +69,7 @@ func newPublisher(t *testing.T, commands string) *publisher {
 	cmd := exec.Command("bash", "-ec", script)
 	cmd.Dir, cmd.Env = p.home, []string{"HOME=" + p.home, "PATH=" + os.Getenv("PATH")}
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("make a key: %v: %s", err, out)
+		t.Fatalf("generate a signing key: %v: %s", err, out)
 	}
 	return p
 }
@@ -97,7 +98,8 @@ func (p *publisher) signs(release, published string) signedRelease {
 	version := regexp.MustCompile(`^iapmesh v(\S+)`).FindStringSubmatch(string(out))
 	debs, _ := filepath.Glob(dir + "/*_amd64.deb")
 	if err != nil || version == nil || len(debs) != 1 {
-		p.t.Fatalf("the release says %q and has %q: %v", out, debs, err)
+		p.t.Fatalf("signed release: version output %q, .deb packages %q, error %v; want a version and exactly one package",
+			out, debs, err)
 	}
 	return signedRelease{dir: dir, semantic: strings.ReplaceAll(version[1], "+", "-"),
 		packaged: strings.Split(filepath.Base(debs[0]), "_")[1]}
@@ -124,10 +126,11 @@ func (p *publisher) isRefused(previous signedRelease) {
 	} {
 		dir, printed, err := p.try(os.Getenv("IAPMESH_PREVIOUS"), variables...)
 		if err == nil || !strings.Contains(printed, why) {
-			p.t.Errorf("%s: want a failure with %q, got %v: %s", variables, why, err, printed)
+			p.t.Errorf("sign.sh with %s: got error %v and output %q, want a failure that contains %q",
+				variables, err, printed, why)
 		}
 		if err := harness.Exec("diff", "-rq", os.Getenv("IAPMESH_PREVIOUS"), dir); err != nil {
-			p.t.Errorf("after a failure: %v", err)
+			p.t.Errorf("the release directory changed although signing failed: %v", err)
 		}
 	}
 
@@ -135,7 +138,7 @@ func (p *publisher) isRefused(previous signedRelease) {
 	harness.WriteFile(p.t, extended+added, "nobody has signed this")
 	next := p.signs(os.Getenv("IAPMESH_RELEASE"), extended)
 	if _, err := os.Stat(next.dir + "/repository" + added); err == nil {
-		p.t.Error("a file that somebody added to the published repository is signed")
+		p.t.Error("a foreign file that was added to the published repository is in the newly signed repository, want it left out")
 	}
 }
 
@@ -154,7 +157,7 @@ func makeSignsOnlyWithAKey(t *testing.T) {
 		out, err := cmd.CombinedOutput()
 		if (err != nil) != c.refuses || bytes.Contains(out, []byte("deletes dist/")) != c.refuses ||
 			bytes.Contains(out, []byte("sign.sh dist")) != c.signs {
-			t.Errorf("%+v: %v: %s", c, err, out)
+			t.Errorf("make release does not sign or refuse as case %+v expects: error %v, output: %s", c, err, out)
 		}
 	}
 }
@@ -181,7 +184,7 @@ func TestReleaseTags(t *testing.T) {
 	sees := func(script, want string) {
 		t.Helper()
 		if got, err := try(script); err != nil || got != want {
-			t.Fatalf("%s: %v:\n%s\nwant\n%s", script, err, got, want)
+			t.Fatalf("script %q: got error %v and output:\n%s\nwant success and output:\n%s", script, err, got, want)
 		}
 	}
 
@@ -196,14 +199,14 @@ func TestReleaseTags(t *testing.T) {
 
 	readmes, _ := filepath.Glob("../deploy/terraform/modules/*/README.md")
 	if len(readmes) == 0 {
-		t.Error("no module has a README")
+		t.Error("found no README in deploy/terraform/modules, want one for each module")
 	}
 	for _, readme := range readmes {
 		module := filepath.Base(filepath.Dir(readme))
 		page, err := os.ReadFile(readme)
 		address := "github.com/iapmesh/iapmesh//deploy/terraform/modules/" + module + "?ref="
 		if err != nil || !bytes.Contains(page, []byte(address+"v1.2.3")) {
-			t.Errorf("%s does not say where the module comes from: %v", readme, err)
+			t.Errorf("%s does not contain the module's source address %sv1.2.3 (read error: %v)", readme, address, err)
 		}
 		sees(`mkdir `+module+`; cd `+module+`; echo 'module "m" { source = "`+address+`v9.0.1" }' >main.tf
 			terraform get >/dev/null; git -C .terraform/modules/m describe`, "v9.0.1")
@@ -211,7 +214,8 @@ func TestReleaseTags(t *testing.T) {
 
 	out, err := try("cd iapmesh; git tag --force v0.3.0 HEAD; make -s tags")
 	if err == nil || !strings.Contains(out, "but RELEASES says b3209618") {
-		t.Errorf("with a tag at another commit: %v: %s", err, out)
+		t.Errorf("make tags with v0.3.0 at the wrong commit: got error %v and output %q, want a failure that names the commit in RELEASES",
+			err, out)
 	}
 }
 
@@ -219,11 +223,11 @@ func TestReleaseWorkflows(t *testing.T) {
 	harness.NeedsReleaseTools(t)
 	workflows, err := filepath.Glob("../.github/workflows/*.yml")
 	if err != nil || len(workflows) == 0 {
-		t.Fatalf("workflows %q, %v", workflows, err)
+		t.Fatalf("GitHub workflows = %q (error: %v), want at least one", workflows, err)
 	}
 
 	if err := harness.Exec(os.Getenv("IAPMESH_CLIENTS")+"/bin/actionlint", workflows...); err != nil {
-		t.Error(err)
+		t.Errorf("actionlint rejects the workflows: %v", err)
 	}
 }
 

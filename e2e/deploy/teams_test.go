@@ -148,7 +148,7 @@ func (s teams) requireRefusalsOnlyFor(caller, host string) {
 
 	for _, line := range refusals {
 		if !strings.Contains(line, host) {
-			s.t.Errorf("normal use is recorded as a refusal: %s", line)
+			s.t.Errorf("a refusal that does not concern the host %s was recorded, want none in normal use: %s", host, line)
 		}
 	}
 }
@@ -162,7 +162,7 @@ func (s teams) editWithCLI(owner, blog *ciRunner) {
 		}
 	}
 
-	s.t.Log("an editor's commands")
+	s.t.Log("an editor manages the zone's routes with the CLI")
 	s.writeBlog("First", "a", "b", "c")
 	quiet("iapmesh diff -f blog.yaml", "+name: blog.a", "editors cannot list users")
 	quiet(apply, "Route/blog.a", "in force on")
@@ -192,7 +192,7 @@ func (s teams) pruneWhileTeamsApply(owner, blog *ciRunner, shop *terraform) {
 	wg.Go(func() {
 		for i := 0; ; i++ {
 			if _, err := blog.Try("apply", "-f", s.writeBlog(fmt.Sprint("v", i), "a", "c")); err != nil {
-				s.t.Error(err)
+				s.t.Errorf("apply by the blog team while the owner prunes: %v", err)
 			}
 			select {
 			case <-pruned:

@@ -35,23 +35,24 @@ func TestTerraformModulesForAWS(t *testing.T) {
 			state := stateOf(t, "..", module)
 			found, policies := state.machines, state.policies
 			if len(found) != machines {
-				t.Errorf("machines %q, want %d", slices.Sorted(maps.Keys(found)), machines)
+				t.Errorf("the module creates the machines %q, want %d machines", slices.Sorted(maps.Keys(found)), machines)
 			}
 
 			if module == "mesh" { // this module's test enables every optional permission
 				policy := policies[`module.region["eu-west-1"].aws_iam_role_policy.node["control"]`]
 				if !strings.Contains(policy, `:s3:::logs/*"`) || !strings.Contains(policy, `:hostedzone/Z2"`) {
-					t.Errorf("control nodes cannot use the audit bucket or Route 53: %s", policy)
+					t.Errorf("the control nodes' IAM policy does not grant access to both the audit bucket and the Route 53 zone: %s",
+						policy)
 				}
 				if !strings.Contains(policy, ":secret:console-") {
-					t.Errorf("control nodes cannot read the console's certificate: %s", policy)
+					t.Errorf("the control nodes' IAM policy does not grant access to the console's certificate: %s", policy)
 				}
 				state.wantTagsAndBoundary(t)
 			}
 
 			for name, m := range found {
 				if out, err := exec.Command("bash", "-n", m.file(t, "/usr/local/sbin/iapmesh-start")).CombinedOutput(); err != nil {
-					t.Errorf("%s: %v: %s", name, err, out)
+					t.Errorf("syntax check of the start script of %s: %v: %s", name, err, out)
 				}
 				m.checkedConfig(t)
 			}
@@ -96,7 +97,7 @@ func (m machine) file(t *testing.T, name string) string {
 			return path
 		}
 	}
-	t.Fatalf("the machine has no %s", name)
+	t.Fatalf("the machine's user data does not write the file %s", name)
 	return ""
 }
 
@@ -188,7 +189,7 @@ func (s mockedState) wantTagsAndBoundary(t *testing.T) {
 		}
 
 		if strings.Contains(address, ".aws_iam_role.") && !strings.HasSuffix(v.Boundary, ":policy/limit") {
-			t.Errorf("%s has the permissions boundary %q", address, v.Boundary)
+			t.Errorf("permissions boundary of %s = %q, want an ARN that ends in :policy/limit", address, v.Boundary)
 		}
 	}
 }
@@ -243,7 +244,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 			}
 			m := machine{text: data}
 			if err := yaml.Unmarshal([]byte(data), &m); err != nil {
-				t.Fatalf("%s: %v", r.Address, err)
+				t.Fatalf("parse the user data of %s: %v", r.Address, err)
 			}
 			machines[r.Address] = m
 		}
@@ -259,7 +260,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 			} `json:"test_state"`
 		}
 		if err := json.Unmarshal(line, &event); err != nil {
-			t.Fatalf("%s: %v", line, err)
+			t.Fatalf("parse the Terraform output line %q: %v", line, err)
 		}
 		if root := event.State.Root; root != nil {
 			collect(root)

@@ -121,7 +121,7 @@ func (m machine) checkedConfig(t *testing.T) (fields map[string]any) {
 	harness.WriteFile(t, file, paths.Replace(string(text)))
 
 	if out, err := exec.Command(harness.Binary(t), "check", "--config", file).CombinedOutput(); err != nil {
-		t.Errorf("iapmesh check: %v: %s\n%s", err, out, text)
+		t.Errorf("iapmesh check rejects the machine's node.yaml: %v: %s\n%s", err, out, text)
 	}
 
 	must.Do(t, yaml.Unmarshal(text, &fields))
@@ -138,7 +138,7 @@ func (m machine) wantFields(t *testing.T, text string) {
 	got := m.checkedConfig(t)
 	for field := range want {
 		if diff := cmp.Diff(want[field], got[field]); diff != "" {
-			t.Errorf("%s (-want +got):\n%s", field, diff)
+			t.Errorf("field %s of node.yaml (-want +got):\n%s", field, diff)
 		}
 	}
 }

@@ -49,7 +49,8 @@ tls: {certificates: [{cert_file: /etc/iapmesh/console.crt, key_file: /etc/iapmes
 				t.Errorf("the policy of control nodes is %s, want %s", on.policies["control"], want)
 			}
 			if on.policies["proxy"] != off.policies["proxy"] || on.proxy.text != off.proxy.text {
-				t.Errorf("the console has changed the proxies: %s\n%s", on.policies["proxy"], on.proxy.text)
+				t.Errorf("enabling the console changed the proxies' IAM policy or user data, want both unchanged: %s\n%s",
+					on.policies["proxy"], on.proxy.text)
 			}
 
 			const fetch = "/usr/local/sbin/iapmesh-console-certificate " + consoleSecret + " /etc/iapmesh"
@@ -107,7 +108,8 @@ func (m consoleMachine) fetches(value []byte, wantSuccess bool) {
 	cmd.Env = []string{"PATH=" + m.bin + ":" + os.Getenv("PATH"), "SECRET=" + secret}
 	out, err := cmd.CombinedOutput()
 	if (err == nil) != wantSuccess || wantSuccess && len(out) > 0 || bytes.Contains(out, []byte("KEY-----")) {
-		m.t.Fatalf("the script ended with %v, want success %t:\n%s", err, wantSuccess, out)
+		m.t.Fatalf("console.sh: got error %v, want success = %t, no output on success, and no private key in the output:\n%s",
+			err, wantSuccess, out)
 	}
 }
 
@@ -121,7 +123,7 @@ func (m consoleMachine) serves(host string) {
 	must.Do(m.t, pair.Leaf.VerifyHostname(host))
 
 	if mode := must.Get(os.Stat(key)).Mode(); mode != 0o640 {
-		m.t.Errorf("the key has the mode %s", mode)
+		m.t.Errorf("mode of console.key = %s, want 0640", mode)
 	}
 	if files := must.Get(os.ReadDir(m.etc)); len(files) != 3 {
 		m.t.Errorf("the directory has the files %v, want console.pem and two links", files)
@@ -156,7 +158,7 @@ func TestConsoleScriptInstallsAndRenewsCertificate(t *testing.T) {
 		m.serves("first.example.com")
 	}
 
-	t.Log("a renewal")
+	t.Log("a renewed certificate replaces the old one")
 	m.fetches(bytes.Join([][]byte{secondKey, secondCert}, nil), true)
 	m.serves("second.example.com")
 }

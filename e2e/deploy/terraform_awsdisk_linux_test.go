@@ -40,7 +40,7 @@ func TestReleaseGrowsAWSControlDisk(t *testing.T) {
 		cmd.Dir, cmd.Env = dir, append(os.Environ(), "disk="+device, "data="+filepath.Join(dir, "data"))
 		out, err := cmd.CombinedOutput()
 		if err != nil {
-			t.Fatalf("%v: %s", err, out)
+			t.Fatalf("mount the disk with the start script: %v: %s", err, out)
 		}
 
 		words := strings.Fields(string(out))
@@ -49,6 +49,7 @@ func TestReleaseGrowsAWSControlDisk(t *testing.T) {
 
 	before := boot("1G", "echo state >data/raft")
 	if after := boot("4G", "grep -q state data/raft"); after < 3*before {
-		t.Errorf("the file system has %d MB on a 1 GB disk, and %d MB on a 4 GB disk", before, after)
+		t.Errorf("the file system has %d MB on a 1 GB disk and %d MB on a 4 GB disk, want it to grow at least threefold",
+			before, after)
 	}
 }

@@ -258,7 +258,7 @@ type diagnostics struct{ warnings, errors []string }
 func diagnosticsIn(t *testing.T, out []byte) diagnostics {
 	t.Helper()
 	if len(out) == 0 {
-		t.Fatal("Terraform printed nothing")
+		t.Fatal("Terraform printed nothing, want JSON output")
 	}
 
 	var found diagnostics
@@ -267,7 +267,7 @@ func diagnosticsIn(t *testing.T, out []byte) diagnostics {
 			Diagnostic struct{ Severity, Summary, Detail string }
 		}
 		if err := decoder.Decode(&event); err != nil {
-			t.Fatalf("%v: %s", err, out)
+			t.Fatalf("decode Terraform's JSON output: %v: %s", err, out)
 		}
 
 		text := event.Diagnostic.Summary + ": " + event.Diagnostic.Detail
@@ -288,13 +288,13 @@ func (d diagnostics) want(t *testing.T, warns, refused string) {
 	switch {
 	case refused != "":
 		if !strings.Contains(strings.Join(d.errors, "\n"), refused) {
-			t.Fatalf("errors = %q, want %q", d.errors, refused)
+			t.Fatalf("Terraform errors = %q, want one that contains %q", d.errors, refused)
 		}
 	case len(d.errors) > 0:
-		t.Fatalf("errors = %q, want none", d.errors)
+		t.Fatalf("Terraform errors = %q, want none", d.errors)
 	case warns == "" && len(d.warnings) > 0:
-		t.Errorf("warnings = %q, want none", d.warnings)
+		t.Errorf("Terraform warnings = %q, want none", d.warnings)
 	case warns != "" && (len(d.warnings) != 1 || !strings.Contains(d.warnings[0], warns)):
-		t.Errorf("warnings = %q, want only %q", d.warnings, warns)
+		t.Errorf("Terraform warnings = %q, want exactly one, which contains %q", d.warnings, warns)
 	}
 }

@@ -171,14 +171,15 @@ func (p awsPlan) check(t *testing.T, edit awsEdit) {
 		t.Errorf("the plan replaces the proxies of %d regions, want %d", got, edit.refreshes)
 	}
 	if edit.changes != "" && len(p.changed(edit.changes)) == 0 {
-		t.Errorf("the plan changes no %s, only %q", edit.changes, p.changed(""))
+		t.Errorf("the plan changes no resource of type %s, want at least one; it changes only %q",
+			edit.changes, p.changed(""))
 	}
 
 	throughout := p.accessThroughout()
 	for _, access := range p.accessBefore() {
 		want := edit.closes == "" || !regexp.MustCompile(edit.closes).MatchString(access)
 		if got := slices.Contains(throughout, access); got != want {
-			t.Errorf("%s stays open = %t, want %t", access, got, want)
+			t.Errorf("access %q stays open throughout the apply = %t, want %t", access, got, want)
 		}
 	}
 

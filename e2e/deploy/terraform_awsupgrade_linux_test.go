@@ -66,7 +66,7 @@ func (a *motoAccount) settled(t *testing.T, edit awsEdit) awsPlan {
 	plan, found := a.plan(t, edit.override(), noRefresh)
 	found.want(t, "", "")
 	if changed := plan.changed(""); len(changed) > 0 {
-		t.Errorf("the next plan changes %q", changed)
+		t.Errorf("the plan after the apply changes %q, want no changes", changed)
 	}
 	return plan
 }
@@ -95,7 +95,7 @@ func (a *motoAccount) testUpgrade(t *testing.T) {
 	_, found := a.plan(t, awsEdit{locals: `load_balancer = { cidrs = [local.branch] }`}.override(), noRefresh)
 	found.want(t, "", "both upgrade the module and change its networks")
 
-	t.Log("the first attempt lacks a new permission")
+	t.Log("the first apply fails because the account lacks a newly required IAM permission")
 	first, found := a.plan(t, "", noRefresh)
 	found.want(t, "", "")
 	first.check(t, awsEdit{changes: prefixList})
@@ -118,7 +118,7 @@ func (a *motoAccount) testUpgrade(t *testing.T) {
 		return c.Change.After
 	})
 	if diff := cmp.Diff(first.accessBefore(), byPrefixList); diff != "" || len(byPrefixList) == 0 {
-		t.Errorf("access (-release 0.7 +prefix lists):\n%s", diff)
+		t.Errorf("network access differs after the upgrade (-release 0.7 +prefix lists):\n%s", diff)
 	}
 }
 
@@ -136,7 +136,7 @@ func (a *motoAccount) testNetworks(t *testing.T, applied *awsEdit) {
 		}
 	}
 	if slices.Index(entries, "MaxEntries=3") > slices.Index(entries, "AddEntry.1.Cidr=198.51.100.0/24") {
-		t.Errorf("the provider added an entry before it enlarged the list: %q", entries)
+		t.Errorf("prefix list changes = %q, want the list enlarged before the entry is added", entries)
 	}
 
 	slices.Sort(entries)
@@ -151,7 +151,8 @@ func (a *motoAccount) testNetworks(t *testing.T, applied *awsEdit) {
 	next, _ := a.plan(t, applied.override(), noRefresh)
 	for _, c := range next {
 		if c.Type == "aws_vpc_security_group_ingress_rule" && (!c.is("no-op") || c.Change.Before.CIDR != "") {
-			t.Errorf("%s still has a CIDR block, or changes again", c.Address)
+			t.Errorf("the ingress rule %s still has a CIDR block or changes again, want a stable rule that uses a prefix list",
+				c.Address)
 		}
 	}
 }
@@ -166,7 +167,7 @@ func (a *motoAccount) testResize(t *testing.T, applied *awsEdit) {
 	wantCalls(t, calls, 2, "StartInstanceRefresh")
 	for _, call := range callsTo(calls, "StartInstanceRefresh") {
 		if call.form.Get("Preferences.AutoRollback") == "true" {
-			t.Error("the instance refresh would roll back to the new launch template")
+			t.Error("the instance refresh has AutoRollback enabled, want it off: it would roll back to the new launch template")
 		}
 	}
 
@@ -206,7 +207,7 @@ func (a *motoAccount) testRegionRemoval(t *testing.T, applied awsEdit) {
 		"DeleteSecret", "StartInstanceRefresh")
 	for _, destroyed := range plan.destroyed() {
 		if strings.HasPrefix(destroyed, "us-east-1") {
-			t.Errorf("the plan destroys %s", destroyed)
+			t.Errorf("removing eu-west-1 destroys %s, want us-east-1 left intact", destroyed)
 		}
 	}
 }

@@ -61,22 +61,23 @@ func TestReleaseJoinsByCloudInit(t *testing.T) {
 	m := d.boot(&instance{id: "new", role: "web-1"}, "10.2.0.1", "--bind-ro="+d.Dir+"/seed:/var/lib/cloud/seed/nocloud")
 	d.byName["web-1"] = m
 	var result struct{ V1 struct{ Errors []string } }
-	harness.Eventually(t, machineWithin, "cloud-init has ended", func() error {
+	harness.Eventually(t, machineWithin, "cloud-init has finished", func() error {
 		text, err := os.ReadFile("/proc/" + m.init + "/root/var/lib/cloud/data/result.json")
 		return errors.Join(err, json.Unmarshal(text, &result))
 	})
 
 	if len(result.V1.Errors) > 0 || !isReady(m) {
-		t.Fatalf("cloud-init has ended with %q; ready: %t", result.V1.Errors, isReady(m))
+		t.Fatalf("after cloud-init: errors = %q, node ready = %t; want no errors and a ready node",
+			result.V1.Errors, isReady(m))
 	}
 	if out := m.does("cloud-init schema --system 2>&1 || true"); !strings.Contains(out, "Valid cloud-config") {
-		t.Errorf("user data: %s", out)
+		t.Errorf("cloud-init schema check of the user data = %q, want \"Valid cloud-config\"", out)
 	}
 
 	m.does("if grep -rl 'iapk_[0-9A-Za-z]' /etc /root /tmp /var/log /var/lib/cloud /var/lib/iapmesh; then exit 1; fi")
 	d.balancerUses(m, true)
 	d.must(getsOK(users, "https://apps.example.com/"))
 	if got := d.does(`iapmesh status -o json | jq -r '.nodes[].node | select(.name == "web-1").addresses.mesh'`); got != "10.2.0.1:7444" {
-		t.Errorf("other nodes reach it at %q", got)
+		t.Errorf("advertised mesh address of web-1 = %q, want 10.2.0.1:7444", got)
 	}
 }

@@ -90,7 +90,7 @@ func (r *cloudRun) testCreate(t *testing.T) {
 		t.Errorf("changes = %q, want the mesh configured in the same plan", changes)
 	}
 	if strings.Contains(string(r.terraform(t, "show", "-json", "plan")), cloudClientSecret) {
-		t.Error("the plan contains the client secret")
+		t.Error("the saved plan contains the client secret, want it left out")
 	}
 
 	if r.name == "azure" { // the reused provider process would repeat the slow registration for every command
@@ -236,7 +236,7 @@ func (r *cloudRun) testDestroy(t *testing.T) {
 	_, events := r.edit(t, "-destroy")
 	r.wantDestroyOrder(t, events)
 	if left := r.terraform(t, "state", "list"); len(left) > 0 {
-		t.Errorf("the state still has %s", left)
+		t.Errorf("resources in the Terraform state after destroy: %s, want none", left)
 	}
 }
 

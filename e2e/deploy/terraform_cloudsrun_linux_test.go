@@ -190,7 +190,7 @@ func startMotoCloud(t *testing.T, r *cloudRun) {
 		must.Do(t, err)
 		must.Do(t, response.Body.Close())
 		if response.StatusCode >= http.StatusBadRequest {
-			t.Fatalf("Moto answered %s to %s", response.Status, body)
+			t.Fatalf("Moto returned status %s for the request %s, want success", response.Status, body)
 		}
 	}
 

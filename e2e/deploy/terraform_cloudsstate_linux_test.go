@@ -128,7 +128,7 @@ func (d *cloudDeployment) addGoogle(t *testing.T, resource cloudResource) {
 			UserData: fmt.Sprint(v.Metadata),
 		}
 		if len(v.ServiceAccounts) > 0 {
-			t.Errorf("%s: the machine has a service account", region)
+			t.Errorf("%s: the machine has a service account, want none", region)
 		}
 		if len(strings.TrimPrefix(v.Zone, region+"-")) != 1 {
 			t.Errorf("%s: zone = %q, want an ordinary zone", region, v.Zone)

@@ -64,7 +64,7 @@ func TestLocalModuleKeepsUserFiles(t *testing.T) {
 	m.terraform("destroy")
 	want.check(t, root)
 	if running := processesOn(t, m.host); len(running) != 1 || running[bystander.Process.Pid] == "" {
-		t.Errorf("want only the user's own process, got %v", running)
+		t.Errorf("processes after destroy = %v, want only the user's own process", running)
 	}
 }
 
@@ -85,7 +85,7 @@ func TestLocalModuleCleansUpAfterFailedApply(t *testing.T) {
 
 	for range 2 { // the retry must not mistake the first attempt's files for user files
 		if out, err := m.tryTerraform("apply"); err == nil {
-			t.Fatalf("the node started although its port is in use:\n%s", out)
+			t.Fatalf("terraform apply succeeded although the ops port is in use, want a failure:\n%s", out)
 		}
 	}
 	if _, err := os.Stat(m.data + "/a/seal.key"); err != nil {
@@ -123,7 +123,7 @@ func TestLocalModuleDestroysReleasedDeployment(t *testing.T) {
 	m.terraform("destroy")
 	want.check(t, m.data)
 	if running := processesOn(t, m.host); len(running) > 0 {
-		t.Errorf("processes still run: %v", running)
+		t.Errorf("processes after destroy = %v, want none", running)
 	}
 }
 
@@ -203,6 +203,6 @@ func (tree fileTree) check(t *testing.T, root string) {
 	}
 
 	if diff := cmp.Diff(tree, got); diff != "" {
-		t.Errorf("%s (-want +got):\n%s", root, diff)
+		t.Errorf("files in %s (-want +got):\n%s", root, diff)
 	}
 }

@@ -49,11 +49,11 @@ func TestReleaseRunsCloudExample(t *testing.T) {
 	}
 	e.set("package", e.only(os.Getenv("IAPMESH_PREVIOUS")+"/*_amd64.deb"))
 
-	t.Log("one apply")
+	t.Log("deploy the example with a single apply")
 	expected := regexp.MustCompile("Incomplete lock file|There is no profile yet")
 	for line := range strings.Lines(e.run(e.guide("Deploy", "sh", 0))) {
 		if strings.HasPrefix(line, "Warning:") && !expected.MatchString(line) {
-			t.Errorf("the first apply prints %q", line)
+			t.Errorf("the first apply printed an unexpected warning: %q", line)
 		}
 	}
 	e.wantDemo("ana", euAddress, usAddress, apAddress)
@@ -64,7 +64,7 @@ func TestReleaseRunsCloudExample(t *testing.T) {
 	e.run(e.guide("Verify", "sh", 0))
 	first := e.wantNodes("ap-south-1", "eu-west-1", "us-east-1")
 
-	t.Log("a package upgrade, and a new user whose address resembles a known one")
+	t.Log("upgrade the package, and allow a new user whose email address resembles a known user's")
 	e.set("allowed_users", []string{"ana@example.com", "anna@example.com"})
 	e.set("package", e.only(os.Getenv("IAPMESH_RELEASE")+"/*_amd64.deb"))
 	e.run("terraform apply")
@@ -78,11 +78,11 @@ func TestReleaseRunsCloudExample(t *testing.T) {
 	}
 	e.wantDemo("ana", euAddress, usAddress, apAddress)
 
-	t.Log("the guide's site")
+	t.Log("attach the on-premises site that the guide describes")
 	e.attachSite()
 	e.wantWiki()
 
-	t.Log("a replaced machine and a route edit, from a saved plan")
+	t.Log("replace a machine and edit a route, using a saved plan")
 	const printHostKey = "cat /etc/ssh/ssh_host_ed25519_key.pub"
 	oldKey := e.machineAt(euAddress).run(printHostKey)
 	e.set("allowed_users", []string{"group:finance"})
@@ -96,13 +96,13 @@ func TestReleaseRunsCloudExample(t *testing.T) {
 	}
 	e.wantWiki()
 
-	t.Log("a plan that replaces all machines")
+	t.Log("a plan that replaces all machines is refused")
 	e.fails(`terraform apply -replace='terraform_data.machine["eu-west-1"]' \
 		-replace='terraform_data.machine["us-east-1"]' -replace='terraform_data.machine["ap-south-1"]'`,
 		"the mesh would lose its quorum")
 	e.wantEmptyPlan()
 
-	t.Log("a resize")
+	t.Log("resizing a machine is refused while another node is down, and succeeds afterwards")
 	const printBoot = "cat /proc/sys/kernel/random/boot_id"
 	oldBoot := e.machineAt(usAddress).run(printBoot)
 	e.set("regions", map[string]string{"eu-west-1": "t3.small", "us-east-1": "large",
@@ -116,7 +116,7 @@ func TestReleaseRunsCloudExample(t *testing.T) {
 	}
 	e.wantHealthy()
 
-	t.Log("the demo is down")
+	t.Log("the apply keeps waiting while the demo application is down")
 	for _, address := range []string{euAddress, usAddress, apAddress} {
 		e.machineAt(address).run("systemctl stop iapmesh-demo")
 	}
@@ -125,18 +125,18 @@ func TestReleaseRunsCloudExample(t *testing.T) {
 		e.machineAt(address).run("systemctl start iapmesh-demo")
 	}
 
-	t.Log("a corrupt package")
+	t.Log("a corrupt package is refused")
 	e.write("junk_amd64.deb", "junk")
 	e.fails("terraform apply -var package=junk_amd64.deb", "the package is not a deb file")
 
-	t.Log("a changed host key on the same machine")
+	t.Log("the apply fails if an existing machine's SSH host key has changed")
 	ap := e.machineAt(apAddress)
 	ap.run("mkdir /keys; mv /etc/ssh/ssh_host_* /keys; ssh-keygen -A; systemctl restart ssh")
 	e.fails("terraform apply -replace=module.mesh.terraform_data.rollout",
 		apAddress+" no longer has the host key of its first login")
 	ap.run("mv /keys/* /etc/ssh; systemctl restart ssh")
 
-	t.Log("destroy")
+	t.Log("destroy the deployment")
 	e.destroy()
 	e.machineAt(siteAddress).run(isEmpty)
 }
@@ -149,11 +149,11 @@ func TestReleaseRepairsCloudExample(t *testing.T) {
 		return
 	}
 
-	t.Log("an interrupted first apply, repeated with the wrong client secret")
+	t.Log("interrupt the first apply, and repeat it with the wrong client secret")
 	e.interrupt(e.guide("Deploy", "sh", 0), ": joining")
 	e.fails("TF_VAR_client_secret=mistyped terraform apply", "increment client_secret_version")
 
-	t.Log("a new client secret, and a fourth region")
+	t.Log("supply the correct client secret, and add a fourth region")
 	regions := map[string]string{"eu-west-1": "t3.small", "us-east-1": "t3.small", "ap-south-1": "t3.small",
 		"sa-east-1": "t3.small"}
 	e.set("regions", regions)
@@ -170,7 +170,7 @@ func TestReleaseRepairsCloudExample(t *testing.T) {
 	e.interrupt("terraform apply -replace=terraform_data.ready", "instead of redirecting to sign in")
 	e.Run("quarantine", "node", "sa-east-1", "--undo", "--reason", "test")
 
-	t.Log("a removed region")
+	t.Log("remove a region")
 	delete(regions, "eu-west-1")
 	e.set("regions", regions)
 	e.run("terraform apply")
@@ -180,22 +180,22 @@ func TestReleaseRepairsCloudExample(t *testing.T) {
 		t.Errorf("DNS has %v, want the three remaining regions", got)
 	}
 
-	t.Log("a new domain, and back")
+	t.Log("move to a new domain, and back")
 	must.Do(t, e.provider.AllowRedirect("https://auth.new.example.com/.iapmesh/callback"))
 	e.run("terraform apply -var domain=new.example.com")
 	_, page, err := e.signIn("ana", "https://demo.new.example.com/", "")
 	if !strings.Contains(page, "Hello") {
-		t.Errorf("sign in at the new domain: %.300q, %v, want the demo", page, err)
+		t.Errorf("sign in at the new domain: got page %.300q and error %v, want the demo page", page, err)
 	}
 	e.run("terraform apply")
 
-	t.Log("a renewed profile, and a lost profile")
+	t.Log("renew the administrator's profile, and then recover from losing it")
 	e.rememberProfileKey()
 	e.run(e.guide("Keep the profile", "sh", 0))
 	must.Do(t, os.Remove(e.Profile))
 	e.run(e.guide("Keep the profile", "sh", 1))
 
-	t.Log("the administrator's address changes")
+	t.Log("recover after the administrator's IP address changes")
 	e.does(`ip address del 203.0.113.10/24 dev eth0; ip address add 203.0.113.20/24 dev eth0
 		ip route replace default via 203.0.113.1`)
 	e.does("! iapmesh status --timeout 2s")
@@ -203,20 +203,20 @@ func TestReleaseRepairsCloudExample(t *testing.T) {
 	e.run(e.guide("Troubleshooting", "sh", 0))
 	e.wantEmptyPlan()
 
-	t.Log("all nodes are stopped")
+	t.Log("recover after all nodes are stopped")
 	for _, address := range []string{usAddress, apAddress, saAddress} {
 		e.machineAt(address).run("systemctl stop iapmesh")
 	}
 	e.run(e.guide("Troubleshooting", "sh", 1))
 	e.wantDemo("ana", usAddress, apAddress, saAddress)
 
-	t.Log("CI applies a second state")
+	t.Log("CI applies a second Terraform state")
 	e.applyFromCI()
 	e.wantEmptyPlan()
 	e.wantOpenPorts(80, 443)
 	e.wantHealthy()
 
-	t.Log("destroy")
+	t.Log("destroy the deployment")
 	e.destroy()
 }
 
@@ -323,7 +323,7 @@ func (e *cloudExample) interrupt(script, marker string) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	must.Do(e.t, e.Start(cmd))
 
-	harness.Eventually(e.t, machineWithin/2, "the apply is under way", func() error {
+	harness.Eventually(e.t, machineWithin/2, "the script has printed the marker text", func() error {
 		return harness.Contains(out.String(), marker)
 	})
 	must.Do(e.t, syscall.Kill(-cmd.Process.Pid, syscall.SIGINT))
@@ -360,7 +360,7 @@ func (e *cloudExample) whileNodeIsDown(address string, do func()) {
 func (e *cloudExample) wantEmptyPlan() {
 	e.t.Helper()
 	if out := e.run("terraform plan -detailed-exitcode"); strings.Contains(out, "Warning:") {
-		e.t.Errorf("the empty plan warns:\n%s", harness.Tail(out, 40))
+		e.t.Errorf("the empty plan has warnings, want none:\n%s", harness.Tail(out, 40))
 	}
 }
 
@@ -387,7 +387,7 @@ func (e *cloudExample) wantNodes(names ...string) map[string]*iapmeshv1.NodeStat
 	}
 
 	if !slices.Equal(slices.Sorted(maps.Keys(nodes)), names) || live != len(names) || voters != 3 {
-		e.t.Fatalf("want the live nodes %q with three voters:\n%s", names, e.Run("status"))
+		e.t.Fatalf("want exactly the live nodes %q, with three voters; got status:\n%s", names, e.Run("status"))
 	}
 	return nodes
 }
@@ -436,7 +436,8 @@ func (e *cloudExample) wantDemo(user string, addresses ...string) {
 
 		want := "Hello, " + user + "@example.com. You reached " + e.machineAt(address).name
 		if status, page, err := e.signIn(user, url, address); err != nil || !strings.HasPrefix(page, want) {
-			e.t.Fatalf("sign in through %s: %d %.300q, %v, want %q", address, status, page, err, want)
+			e.t.Fatalf("sign in through %s: got status %d, page %.300q, error %v; want a page that begins with %q",
+				address, status, page, err, want)
 		}
 	}
 }
@@ -444,7 +445,7 @@ func (e *cloudExample) wantDemo(user string, addresses ...string) {
 func (e *cloudExample) wantRefused(user string) {
 	e.t.Helper()
 	if status, page, err := e.signIn(user, demoURL, ""); status != http.StatusForbidden {
-		e.t.Errorf("sign in as %s: %d %.300q, %v, want 403", user, status, page, err)
+		e.t.Errorf("sign in as %s: got status %d, page %.300q, error %v; want 403", user, status, page, err)
 	}
 }
 
@@ -472,7 +473,7 @@ func (e *cloudExample) wantOpenPorts(open ...int) {
 				}
 
 				if want := slices.Contains(open, port); (err == nil) != want {
-					e.t.Errorf("connect to %s:%d: %v, want open = %t", address, port, err, want)
+					e.t.Errorf("connect to %s:%d: got error %v, want port open = %t", address, port, err, want)
 				}
 			})
 		}
@@ -567,11 +568,11 @@ func (e *cloudExample) destroy() {
 	e.run("terraform destroy")
 
 	if left := e.does("terraform state list"); left != "" {
-		e.t.Errorf("the state still has:\n%s", left)
+		e.t.Errorf("resources in the Terraform state after destroy:\n%s\nwant none", left)
 	}
 	for _, address := range []string{euAddress, usAddress, apAddress, saAddress} {
 		if e.machineAt(address) != nil {
-			e.t.Errorf("the machine at %s still exists", address)
+			e.t.Errorf("the machine at %s still exists after destroy", address)
 		}
 	}
 	e.wantNoSecrets()
@@ -600,7 +601,7 @@ func (e *cloudExample) wantNoSecrets() {
 		}
 		for i, secret := range e.secrets {
 			if strings.Contains(text, secret) {
-				e.t.Errorf("secret %d is in %s", i, place)
+				e.t.Errorf("secret number %d leaked into %s", i, place)
 			}
 		}
 	}

@@ -404,7 +404,7 @@ func (m *natMachine) stop(signal syscall.Signal) {
 func (m *natMachine) destroy() error {
 	if m.t.Failed() {
 		logs, _ := m.try("journalctl -n 25 -u iapmesh -u first-boot -u iapmesh-demo")
-		m.t.Logf("%s:\n%s", m.name, logs)
+		m.t.Logf("logs of the machine %s:\n%s", m.name, logs)
 	}
 
 	m.stop(syscall.SIGKILL)
@@ -425,7 +425,7 @@ func (m *natMachine) run(script string) string {
 	m.t.Helper()
 	out, err := m.try(script)
 	if err != nil {
-		m.t.Fatalf("%s: %s: %v\n%s", m.name, script, err, out)
+		m.t.Fatalf("script on the machine %s failed: %s: %v\n%s", m.name, script, err, out)
 	}
 	return out
 }

@@ -137,7 +137,7 @@ func (d *dataCentre) terraform(script string) string {
 	harness.WriteFile(d.t, filepath.Join(d.Dir, "terraform.tfvars.json"), string(text))
 
 	began := time.Now()
-	defer func() { d.t.Logf("%.40s: %s", script, time.Since(began).Round(time.Second)) }()
+	defer func() { d.t.Logf("the script %.40q took %s", script, time.Since(began).Round(time.Second)) }()
 	return d.does("{ " + script + "; } 2>&1 | tee -a printed")
 }
 
@@ -151,7 +151,7 @@ func (d *dataCentre) applies() {
 func (d *dataCentre) refuses(command, want string) {
 	d.t.Helper()
 	if out := d.terraform("! terraform " + command + " -auto-approve"); !strings.Contains(out, want) {
-		d.t.Fatalf("want %q:\n%s", want, harness.Tail(out, 60))
+		d.t.Fatalf("the output of the failed Terraform command does not contain %q:\n%s", want, harness.Tail(out, 60))
 	}
 }
 
@@ -177,7 +177,8 @@ func (d *dataCentre) hasNodes(voters int, names ...string) map[string]*iapmeshv1
 	}
 
 	if slices.Sort(live); !slices.Equal(live, names) || len(nodes) != len(names) || voters != 0 {
-		d.t.Fatalf("want the nodes %q, ready are %q, %d more must vote:\n%s", names, live, voters, d.does("iapmesh status"))
+		d.t.Fatalf("ready nodes = %q, want exactly %q active and ready; missing voters = %d, want 0; status:\n%s",
+			live, names, voters, d.does("iapmesh status"))
 	}
 	return nodes
 }
@@ -222,7 +223,7 @@ func (d *dataCentre) oneAtATime(names ...string) (stop func()) {
 					continue
 				}
 				if last != "" && last != name && !isReady(d.byName[last]) {
-					d.t.Errorf("%s stops while %s is not ready", name, last)
+					d.t.Errorf("%s became unready while %s was still unready, want one restart at a time", name, last)
 					return
 				}
 				last, seen[name] = name, true
@@ -235,7 +236,7 @@ func (d *dataCentre) oneAtATime(names ...string) (stop func()) {
 		cancel()
 		watcher.Wait()
 		if len(seen) != len(names) {
-			d.t.Errorf("of %q, these have restarted: %v", names, seen)
+			d.t.Errorf("want each of %q to restart, but saw only these restart: %v", names, seen)
 		}
 	}
 }
@@ -259,13 +260,13 @@ func (d *dataCentre) keepsSecrets(secrets []string) {
 	}
 
 	if !strings.Contains(places["arguments"], "key issue") || !strings.Contains(places[d.byName["us-1"].id], "key generate") {
-		d.t.Error("arguments were not recorded")
+		d.t.Error("the argument logs lack \"key issue\" or \"key generate\", so the wrapper scripts did not record the commands")
 	}
 
 	for place, text := range places {
 		for i, secret := range secrets {
 			if strings.Contains(text, secret) {
-				d.t.Errorf("secret %d is in %s", i, place)
+				d.t.Errorf("secret number %d leaked into %s", i, place)
 			}
 		}
 	}
@@ -291,7 +292,7 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 		Package: map[string]string{"file": d.only(os.Getenv("IAPMESH_PREVIOUS") + "/*_amd64.deb")}}
 	d.terraform("terraform init")
 
-	t.Log("a machine has another host key")
+	t.Log("the apply installs nothing if a machine has the wrong host key")
 	right := hosts["us-1"]
 	hosts["us-1"] = hostEntry{Address: right.Address, Region: right.Region, Roles: right.Roles,
 		HostKey: hosts["eu-1"].HostKey}
@@ -301,24 +302,24 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	}
 	hosts["us-1"] = right
 
-	t.Log("three regions")
+	t.Log("create a mesh in three regions")
 	d.applies()
 	first := d.hasNodes(3, "ap-1", "eu-1", "us-1")
 	secrets := d.secrets()
 	stopOrders := sendOrders(t, d.users())
 	defer stopOrders()
 
-	t.Log("without the profile, there is no second mesh")
+	t.Log("if the profile is missing, the apply fails instead of creating a second mesh")
 	d.does("mv prod.json kept.json")
 	d.refuses("apply -replace=module.mesh.terraform_data.rollout", "but there is no profile")
 	d.does("mv kept.json prod.json")
 
-	t.Log("a configuration that iapmesh refuses")
+	t.Log("an invalid node configuration is refused")
 	d.variables.LogLevel = "loud"
 	d.refuses("apply", "iapmesh refuses the new node.yaml")
 	d.variables.LogLevel = "info"
 
-	t.Log("a node is added, and another module joins one")
+	t.Log("add a node, and join another one from a second module")
 	hosts["eu-2"] = d.machine("eu-2", "10.1.0.2", "eu-west", "proxy")
 	guest := d.machine("guest", "10.2.0.2", "us-east", "aggregator")
 	harness.WriteFile(t, filepath.Join(d.Dir, "known_hosts"), guest.Address+" "+guest.HostKey+"\n")
@@ -329,7 +330,7 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	d.haveNotRestarted(first, before)
 	d.byName["guest"].does("[ ! -e /etc/iapmesh/files/apps.key ]")
 
-	t.Log("an upgrade")
+	t.Log("an upgrade restarts the nodes one at a time")
 	stopWatching := d.oneAtATime("ap-1", "eu-1", "eu-2", "guest", "us-1")
 	d.variables.Package = d.download()
 	d.applies()
@@ -338,7 +339,8 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	version := strings.Fields(d.does("iapmesh version"))[1]
 	for name, n := range d.hasNodes(3, "ap-1", "eu-1", "eu-2", "guest", "us-1") {
 		if n.Report.Version != version || n.Report.Version == before[name].Report.Version || n.Node.Id != before[name].Node.Id {
-			t.Errorf("%s is now %s with %s, want %s with %s", name, n.Node.Id, n.Report.Version, before[name].Node.Id, version)
+			t.Errorf("after the upgrade, %s has ID %s and version %s, want ID %s and the new version %s",
+				name, n.Node.Id, n.Report.Version, before[name].Node.Id, version)
 		}
 	}
 	d.does(requireNoWarnings)
@@ -353,17 +355,17 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	stopOrders()
 	d.keepsSecrets(append(secrets, d.secrets()...))
 
-	t.Log("the machine of a control node is rebuilt, and that of a removed proxy is gone")
+	t.Log("rebuild a control node's machine, and remove a proxy whose machine is already gone")
 	d.terminate(d.byName["us-1"])
 	d.terminate(d.byName["eu-2"])
 	delete(hosts, "eu-2")
 	hosts["us-1"] = d.machine("us-1", "10.2.0.1", "us-east", "control", "proxy")
 	d.applies()
 	if d.hasNodes(3, "ap-1", "eu-1", "guest", "us-1")["us-1"].Node.Id == before["us-1"].Node.Id {
-		t.Error("on an empty machine, the node is the same")
+		t.Error("us-1 kept its node ID on a rebuilt machine, want a new ID")
 	}
 
-	t.Log("a revoked machine gets nothing, also if it looks empty")
+	t.Log("a revoked node's machine gets no configuration or key, even if it looks empty")
 	d.does("iapmesh node revoke guest --reason stolen")
 	const guestRollout = "apply -target=module.guests -replace=module.guests.terraform_data.rollout"
 	const unchanged = `[ "$(cat /etc/iapmesh/node.yaml)" = mine ]; [ ! -e /etc/iapmesh/join.key ]`
@@ -374,13 +376,13 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	d.refuses(guestRollout, "this node is revoked")
 	d.byName["guest"].does(unchanged + "; tar -C /var/lib -xf /kept")
 
-	t.Log("the repairs of the README")
+	t.Log("the README's repair command recovers a stopped node and a revoked node")
 	d.byName["us-1"].does("systemctl stop iapmesh")
 	d.terraform(`terraform apply -auto-approve -replace=module.mesh.terraform_data.rollout ` +
 		`-replace='module.guests.terraform_data.node["guest"]'`)
 	d.hasNodes(3, "ap-1", "eu-1", "guest", "us-1")
 
-	t.Log("everything is destroyed, and one machine is gone already")
+	t.Log("destroy everything while one machine is already gone")
 	d.terminate(d.byName["us-1"])
 	d.refuses("destroy", "set IAPMESH_FORGET=us-1")
 	d.does(`iapmesh status -o json | jq -e '[.nodes[].node | select(.name == "guest").state] | sort ==

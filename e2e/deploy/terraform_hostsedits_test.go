@@ -256,7 +256,7 @@ func (e hostsEdit) check(tf *terraform) {
 	wantHostsWarnings(tf, "apply -auto-approve "+e.flags, e.warnings...)
 	steps := slices.Collect(strings.Lines(string(must.Get(os.ReadFile(filepath.Join(tf.dir, "steps"))))))
 	if !slices.EqualFunc(steps, e.steps, strings.HasPrefix) {
-		t.Errorf("steps (-want +got):\n%s", cmp.Diff(e.steps, steps))
+		t.Errorf("rollout steps (-want +got):\n%s", cmp.Diff(e.steps, steps))
 	}
 
 	if len(e.warnings) > 0 {
@@ -315,7 +315,7 @@ func TestEveryHostsInputHasAnEdit(t *testing.T) {
 
 	for _, input := range inputs {
 		if !edited[input] {
-			t.Errorf("no row of hostsEdits changes %s", input)
+			t.Errorf("hostsEdits has no row that changes the input %s; add one", input)
 		}
 	}
 }
@@ -343,7 +343,7 @@ func TestTerraformUpgradesHostsModuleFrom07(t *testing.T) {
 
 		for _, change := range plannedChanges(tf, "") {
 			if change != "create trust_domain" && !strings.HasPrefix(change, "create fact[") {
-				t.Errorf("the plan would %s", change)
+				t.Errorf("unexpected planned change %q, want only new trust_domain and fact records", change)
 			}
 		}
 	})

@@ -137,22 +137,22 @@ func TestTerraformReplacesMachinesOneAtATime(t *testing.T) {
 	wantHostsWarnings(tf, "plan -refresh-only -var=controls=a,b")
 	tf.run("plan -var=skip=true -var=image=2")
 
-	t.Log("the mesh needs b, so its machine stays, and does not count as replaced afterwards")
+	t.Log("the machine of b is not replaced while the mesh needs it, and the failed attempt does not count as a replacement")
 	needed := *tf
 	needed.env = append(slices.Clone(tf.env), "NEEDED=b")
 	needed.refuses("apply -auto-approve"+replaceFlags("b"), "local-exec provisioner error")
 	awaitNextSecond(t)
 
-	t.Log("a replaced machine rejoins, and only its key is pinned again")
+	t.Log("a replaced machine rejoins, and only its host key is pinned again")
 	changes := plannedChanges(tf, replaceFlags("a"))
 	pinned := slices.DeleteFunc(changes, func(change string) bool { return !strings.Contains(change, "host_key[") })
 	if want := []string{`delete+create host_key["a"]`}; !slices.Equal(pinned, want) {
-		t.Errorf("changes of host keys = %q, want %q", pinned, want)
+		t.Errorf("planned changes to host keys = %q, want %q", pinned, want)
 	}
 	wantHostsWarnings(tf, "apply plan")
 	want := []string{"retire a", "destroy a", "in_turn join_mesh a"}
 	if steps := takeSteps(tf); !slices.Equal(steps, want) {
-		t.Errorf("steps = %q, want %q", steps, want)
+		t.Errorf("steps of the machine replacement = %q, want %q", steps, want)
 	}
 
 	t.Log("a node leaves before its machine is destroyed")
@@ -303,7 +303,7 @@ func TestTerraformPinsHostKeyOfFirstLogin(t *testing.T) {
 		t.Errorf("logins to the machine with a changed key = %d, want 0", logins)
 	}
 
-	t.Log("a new ID renews the trust in that machine only")
+	t.Log("a new machine ID pins a new host key for that machine only")
 	pinned, _ := stuck.state()
 	stuck.rebuild()
 	configure("i-2")
@@ -311,7 +311,7 @@ func TestTerraformPinsHostKeyOfFirstLogin(t *testing.T) {
 	wantPinned("slow", slow)
 	tf.run(`state show terraform_data.host_key["stuck"]`, pinned)
 
-	t.Log("a key that never reached the state stops the plan, until the login is repeated")
+	t.Log("a host key that was never saved to the state stops the plan until the first login is repeated")
 	const loginAgain = ` -replace=terraform_data.first_login["stuck"]`
 	tf.run("apply -auto-approve -target=terraform_data.first_login" + loginAgain)
 	changeComputer()

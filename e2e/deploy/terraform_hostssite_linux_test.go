@@ -37,13 +37,13 @@ func TestReleaseChangesSite(t *testing.T) {
 
 	users := d.users()
 	d.does(`sed -i "s/:8080'/&, region: plant/" mesh.yaml && iapmesh apply --wait -f mesh.yaml`)
-	harness.Eventually(t, machineWithin, "the site serves", func() error {
+	harness.Eventually(t, machineWithin, "the site serves its application", func() error {
 		return getsOK(users, "https://apps.example.com/")
 	})
 	stopOrders := sendOrders(t, users)
 	defer stopOrders()
 
-	t.Log("with the next module, mistakes on the last host stop no node, and can be reverted")
+	t.Log("with the current module, invalid settings on the last host stop no node, and can be reverted")
 	d.terraform("rm -r modules; mv next modules; terraform init")
 	d.variables.Package = next
 	editSite(func(h *hostEntry) { h.PrivateRoutes = "app,lab-*" })
@@ -76,7 +76,7 @@ func TestReleaseChangesSite(t *testing.T) {
 		[ "$(journalctl -u iapmesh | grep -c 'shutting down gracefully.*stop_delay=31s')" = 2 ]
 		if journalctl -u iapmesh | grep -e SIGKILL -e "result 'timeout'"; then exit 1; fi`)
 
-	t.Log("the proxies dial out again, with a new package that replaces a held one")
+	t.Log("the proxies dial out again, and a new package replaces one that apt has on hold")
 	d.byName["plant-2"].does("apt-mark hold iapmesh")
 	d.variables.Package = next
 	editSite(func(h *hostEntry) { h.DialOut, h.Config = true, nil })
@@ -87,10 +87,10 @@ func TestReleaseChangesSite(t *testing.T) {
 		[ -z "$(find /usr/lib /var/lib/iapmesh-terraform /etc/iapmesh -name 'iapmesh-check*' -o -name join.key)" ]`)
 	if printed, err := os.ReadFile(filepath.Join(d.Dir, "printed")); err != nil ||
 		harness.Contains(string(printed), "Warning: ") == nil {
-		t.Errorf("Terraform has warned about an edit that works (%v)", err)
+		t.Errorf("Terraform's output contains a warning, want none for valid edits (read error: %v)", err)
 	}
 
-	t.Log("a held package is removed")
+	t.Log("removing a host uninstalls the package even though apt has it on hold")
 	delete(hosts, "plant-2")
 	d.applies()
 	d.byName["plant-2"].does(isEmpty + "\n[ -z \"$(ls /etc/systemd/system/iapmesh.service.d)\" ]")

@@ -66,7 +66,7 @@ func TestReleaseHybridExample(t *testing.T) {
 	h.follows("## Rotate")
 	h.does("iapmesh key rotate " + before["eu-2"].Node.BoundKey + " --wait --key-out eu-2.key")
 	if h.does(readKey) == old {
-		t.Error("the Secret has the old key")
+		t.Error("the Kubernetes Secret still has the old join key after the rotation")
 	}
 	harness.Eventually(t, machineWithin, "the nodes are bound to the new keys", func() error {
 		after := h.readsStatus("eu-1", "eu-2", "eu-3", "us-0", "us-1")
@@ -75,7 +75,7 @@ func TestReleaseHybridExample(t *testing.T) {
 				return errors.New(name + " has its old key")
 			}
 			if !after[name].Report.StartedAt.AsTime().Equal(before[name].Report.StartedAt.AsTime()) {
-				t.Fatalf("%s has restarted", name)
+				t.Fatalf("%s restarted during the key rotation, want it to keep running", name)
 			}
 		}
 		return nil
@@ -94,14 +94,14 @@ func TestReleaseHybridExample(t *testing.T) {
 	places := h.does("cat terraform.tfstate* printed arguments")
 	for i, secret := range []string{"iapk_", "PRIVATE KEY", hybridClientSecret} {
 		if strings.Contains(places, secret) {
-			t.Errorf("secret %d is in Terraform's state or output, or in arguments", i)
+			t.Errorf("secret number %d leaked into Terraform's state or output, or into command arguments", i)
 		}
 	}
 
 	t.Log("everything is destroyed")
 	h.does(`terraform destroy; [ -z "$(kubectl get pods,pvc --namespace iapmesh -o name)" ]`)
 	if err := outsider.Wait(); outsider.ProcessState.ExitCode() != 3 {
-		t.Errorf("a node that Terraform does not know has not ended as revoked: %v", err)
+		t.Errorf("after destroy, the node that joined outside Terraform exited with %v, want exit status 3 (revoked)", err)
 	}
 	for _, m := range h.running() {
 		m.does(isEmpty)
@@ -244,7 +244,7 @@ func (h *hybrid) readsStatus(names ...string) map[string]*iapmeshv1.NodeStatus {
 		}
 	}
 	if slices.Sort(live); !slices.Equal(live, names) || len(nodes) != len(names) {
-		h.t.Fatalf("want the nodes %q, live are %q:\n%s", names, live, h.does("iapmesh status"))
+		h.t.Fatalf("live nodes = %q, want exactly %q; status:\n%s", live, names, h.does("iapmesh status"))
 	}
 	return nodes
 }
@@ -266,7 +266,7 @@ func (h *hybrid) signsIn(proxy dialFunc) http.CookieJar {
 	h.must(errors.Join(err1, err2))
 	for _, page := range []*http.Response{wiki, shop} {
 		if a, err := harness.ReadAnswer(page); err != nil || a.Status != http.StatusOK {
-			h.t.Fatalf("%s: %d %s, %v", a.URL, a.Status, a.Body, err)
+			h.t.Fatalf("GET %s after sign-in: got status %d, body %q, error %v; want 200", a.URL, a.Status, a.Body, err)
 		}
 	}
 	return browser.Client.Jar
@@ -286,7 +286,8 @@ func (h *hybrid) opensApplications(entrances map[string]*http.Client, allowed bo
 			served := a.Status == http.StatusOK && strings.HasPrefix(string(a.Body), caller)
 			refused := a.Status == http.StatusUnauthorized || a.Status == http.StatusForbidden
 			if served != allowed || refused == allowed {
-				h.t.Errorf("%s through %s: %d %s", name, entrance, a.Status, a.Body)
+				h.t.Errorf("request to %s through %s: got status %d and body %q, want allowed = %v (if so, from an address that begins with %v)",
+					name, entrance, a.Status, a.Body, allowed, caller)
 			}
 		}
 	}

@@ -122,7 +122,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 	}
 	for _, file := range variables {
 		if text, err := os.ReadFile(file); err != nil || regexp.MustCompile(`\bobject\(`).Match(text) {
-			t.Errorf("%s has the type object, which drops misspelt keys (%v)", file, err)
+			t.Errorf("%s declares an object() type, which silently drops misspelt keys (read error: %v)", file, err)
 		}
 	}
 
@@ -156,7 +156,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 		// Match the error message itself, because Terraform also prints the source line, which contains the typo
 		// too.
 		if err == nil || !regexp.MustCompile(`(It has|have): [a-z0-9_, ]*`+typo).MatchString(out) {
-			t.Errorf("validate does not refuse %s (%v):\n%s", typo, err, out)
+			t.Errorf("terraform validate does not reject the misspelt key %s (error: %v):\n%s", typo, err, out)
 		}
 	}
 

@@ -38,7 +38,7 @@ func TestTerraformDeploysAMesh(t *testing.T) {
 		t.Parallel()
 		m := newModule(t, terraformHost(t))
 		if out := m.terraform("test"); !strings.Contains(out, "3 passed, 0 failed") {
-			t.Errorf("terraform test:\n%s", out)
+			t.Errorf("output of terraform test:\n%s\nwant \"3 passed, 0 failed\"", out)
 		}
 		m.leavesNothing()
 	})
@@ -150,7 +150,7 @@ func (m *module) lives() {
 		ap-south-1 = {region = "ap-south", port = 28420}
 		eu-west-2  = {region = "eu-west", port = 28430}}`)
 	if out := m.terraform("apply"); !strings.Contains(out, "1 added, 0 changed, 0 destroyed") {
-		t.Errorf("to add a node changes more:\n%s", out)
+		t.Errorf("the apply that adds a node printed:\n%s\nwant \"1 added, 0 changed, 0 destroyed\"", out)
 	}
 	m.printLogsOnFailure("eu-west-2")
 
@@ -158,10 +158,10 @@ func (m *module) lives() {
 	m.terraform("apply", fmt.Sprintf("-replace=terraform_data.node[%q]", leader))
 	m.printLogsOnFailure(leader)
 	if after, _ := m.isWhole(4); after[leader] == before[leader] {
-		t.Errorf("%s is still node %s", leader, before[leader])
+		t.Errorf("%s still has the node ID %s after it was replaced, want a new ID", leader, before[leader])
 	}
 	if out := m.terraform("plan"); !strings.Contains(out, "No changes") {
-		t.Errorf("a second plan wants to change something:\n%s", out)
+		t.Errorf("the plan after the apply has changes, want none:\n%s", out)
 	}
 
 	stopOrders()
@@ -191,7 +191,7 @@ func (m *module) printLogsOnFailure(nodes ...string) {
 			if err != nil {
 				m.T.Error(err)
 			}
-			m.T.Logf("log of the node that was %s at %s:\n%s", name, opened, text)
+			m.T.Logf("log of the node %s, opened at %s:\n%s", name, opened, text)
 		})
 	}
 }
@@ -239,12 +239,12 @@ func (m *module) keepsSecret(file string) {
 		m.T.Fatal(err)
 	}
 	if info, err := os.Stat(file); err != nil || info.Mode().Perm() != 0o600 {
-		m.T.Errorf("%s: %v, %v", file, info, err)
+		m.T.Errorf("stat %s = %v (error: %v), want a file with mode 0600", file, info, err)
 	}
 
 	secret := bytes.TrimSpace(key)
 	if !bytes.HasPrefix(secret, []byte("iapk_")) {
-		m.T.Fatalf("%s holds %.8q…", file, secret)
+		m.T.Fatalf("%s begins with %.8q, want a key with the prefix iapk_", file, secret)
 	}
 
 	err = filepath.WalkDir(m.Dir, func(path string, d fs.DirEntry, err error) error {
@@ -253,7 +253,7 @@ func (m *module) keepsSecret(file string) {
 		}
 		written, err := os.ReadFile(path)
 		if bytes.Contains(written, secret) {
-			m.T.Errorf("%s holds the bootstrap key", path)
+			m.T.Errorf("the bootstrap key leaked into %s", path)
 		}
 		return err
 	})
@@ -305,10 +305,10 @@ func (m *module) dial(ctx context.Context, network, _ string) (net.Conn, error) 
 func (m *module) leavesNothing() {
 	m.T.Helper()
 	if left, err := os.ReadDir(filepath.Dir(m.data)); err != nil || len(left) > 0 {
-		m.T.Errorf("the mesh leaves %v behind (%v)", left, err)
+		m.T.Errorf("files after destroy = %v (error: %v), want none", left, err)
 	}
 	if running := processesOn(m.T, m.host); len(running) > 0 {
-		m.T.Errorf("processes still run: %v", running)
+		m.T.Errorf("processes after destroy = %v, want none", running)
 	}
 }
 
@@ -366,13 +366,13 @@ func sendOrders(t testing.TB, c dev.Config) (stop func()) {
 			for ; ctx.Err() == nil; n++ {
 				answer, err := client.Post("https://apps.example.com/", "text/plain", strings.NewReader("an order"))
 				if err != nil {
-					t.Errorf("%s: over %s, request %d: %v", timestamp(), name, n, err)
+					t.Errorf("%s: over %s, request %d failed: %v", timestamp(), name, n, err)
 					return
 				}
 				text, err := io.ReadAll(answer.Body)
 				answer.Body.Close()
 				if err != nil || string(text) != "an order" {
-					t.Errorf("%s: over %s, request %d: %s %.200s, %v",
+					t.Errorf("%s: over %s, request %d: got status %s, body %.200q, error %v; want the body echoed",
 						timestamp(), name, n, answer.Status, text, err)
 					return
 				}
@@ -380,7 +380,7 @@ func sendOrders(t testing.TB, c dev.Config) (stop func()) {
 					client.CloseIdleConnections()
 				}
 			}
-			t.Logf("over %s: %d requests", name, n)
+			t.Logf("over %s: %d requests succeeded", name, n)
 		})
 	}
 	return func() {

@@ -50,7 +50,7 @@ func appliedHosts(t *testing.T, hosts plannedHosts) (tf *terraform, set func(pla
 func awaitNextSecond(t *testing.T) {
 	t.Helper()
 	applied := time.Now().Unix()
-	harness.Eventually(t, harness.ReadyWithin, "a plan has another time", func() error {
+	harness.Eventually(t, harness.ReadyWithin, "the clock has advanced to the next second", func() error {
 		if time.Now().Unix() == applied {
 			return errors.New("it is the same second")
 		}

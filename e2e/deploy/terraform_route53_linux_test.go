@@ -51,8 +51,8 @@ func TestRoute53ScriptWritesChallenges(t *testing.T) {
 		out, err := cmd.CombinedOutput()
 
 		if got := string(must.Get(os.ReadFile(calls))); got != tc.calls || (err != nil) != tc.fails {
-			t.Errorf("%s %s: %v: %s\ncalls: %s\nwant: %s", tc.action, tc.host, err, strings.TrimSpace(string(out)),
-				got, tc.calls)
+			t.Errorf("route53.sh %s %s: got error %v (output %q) and AWS calls:\n%s\nwant failure = %v and calls:\n%s",
+				tc.action, tc.host, err, strings.TrimSpace(string(out)), got, tc.fails, tc.calls)
 		}
 	}
 }

@@ -45,7 +45,7 @@ func (d *dataCentre) marksLog() (stillThere func()) {
 	d.does("iapmesh admin issue marker --profile-out marker.json")
 	stillThere = func() {
 		d.t.Helper()
-		harness.Eventually(d.t, machineWithin, "the audit log has the record", func() error {
+		harness.Eventually(d.t, machineWithin, "the audit log has the marker record and verifies", func() error {
 			out, err := d.Try("audit", "query", "--limit", "0")
 			_, verified := d.Try("audit", "verify")
 			return errors.Join(err, harness.Contains(out, "marker"), verified)
@@ -67,7 +67,7 @@ func (d *dataCentre) haveNotRestarted(before, after map[string]*iapmeshv1.NodeSt
 	d.t.Helper()
 	for name, n := range before {
 		if !after[name].GetReport().GetStartedAt().AsTime().Equal(n.Report.StartedAt.AsTime()) {
-			d.t.Errorf("%s was restarted", name)
+			d.t.Errorf("%s was restarted, want it to keep running", name)
 		}
 	}
 }
@@ -92,14 +92,14 @@ func TestReleaseChangesHosts(t *testing.T) {
 
 	d.terraform("terraform init")
 
-	t.Log("the jump host is not known")
+	t.Log("the apply fails until the jump host's key is known")
 	d.refuses("apply", "The host key of the jump host to 10.3.0.1 is unknown or wrong")
 	harness.WriteFile(t, d.Dir+"/jump_hosts", "10.1.0.2 "+hosts["log"].HostKey+"\n")
 	d.applies()
 	d.hasNodes(1, "ap-1", "eu-1", "log")
 	d.byName["eu-1"].does(`[ "$(journalctl -u ssh | grep -c Accepted)" -le 4 ]`)
 
-	t.Log("the only aggregator gets other roles, and stays one")
+	t.Log("the only aggregator can change its roles, as long as it remains an aggregator")
 	hasLog := d.marksLog()
 	d.change("log", func(h *hostEntry) { h.Roles = []string{"proxy"} })
 	d.refuses("apply", "No machine that is an aggregator now")
@@ -107,7 +107,7 @@ func TestReleaseChangesHosts(t *testing.T) {
 	d.applies()
 	hasLog()
 
-	t.Log("one machine is down")
+	t.Log("while one machine is down, the apply updates the others")
 	d.filters("ap-1", `tcp dport 22 reject with tcp reset; iif != "lo" drop`)
 	hosts["eu-2"] = d.machine("eu-2", "10.1.0.3", "eu-west", "proxy")
 	d.variables.LogLevel = "debug"
@@ -143,7 +143,7 @@ func TestReleaseChangesHosts(t *testing.T) {
 	d.applies()
 	d.hasNodes(1, "ap-1", "eu-1", "log")
 	if strings.Contains(d.does("cat printed"), "join.key: not checked") {
-		t.Error("a join warns of the key that it is about to make")
+		t.Error("the output contains \"join.key: not checked\", want no warning about a key that the join is about to create")
 	}
 }
 
@@ -161,7 +161,7 @@ func TestReleaseChangesControlHosts(t *testing.T) {
 	d.applies()
 	first, hasLog := d.hasNodes(3, "a", "b", "c"), d.marksLog()
 
-	t.Log("the next module keeps the nodes, and has an empty plan for a colleague")
+	t.Log("the current module keeps the nodes running, and a colleague's plan is empty")
 	d.terraform("rm -r modules; mv next modules; terraform init")
 	d.applies()
 	d.does("mv ana bob")
@@ -176,7 +176,7 @@ func TestReleaseChangesControlHosts(t *testing.T) {
 	d.must(err)
 	d.refuses("apply", "The mesh needs it for its quorum while these control nodes are down: c")
 	if !isReady(d.byName["d"]) || d.byName["a"].does("cat /etc/iapmesh/files/apps.crt") != d.does("cat apps.pem") {
-		t.Error("d is not ready, or a has the old certificate")
+		t.Error("want the new proxy d to be ready and node a to have the renewed certificate, but at least one is not the case")
 	}
 	d.filters("c", "accept")
 	d.does(`for _ in $(seq 120); do
@@ -190,11 +190,11 @@ func TestReleaseChangesControlHosts(t *testing.T) {
 	d.change("a", func(h *hostEntry) { h.Region = "eu-north" })
 	d.applies()
 	if n := d.hasNodes(3, "a", "b", "c", "d")["a"].Node; n.Region != "eu-north" {
-		t.Errorf("a is in %s", n.Region)
+		t.Errorf("region of node a = %s, want eu-north", n.Region)
 	}
 	hasLog()
 
-	t.Log("three control nodes become one")
+	t.Log("shrink from three control nodes to one")
 	delete(hosts, "b")
 	delete(hosts, "c")
 	d.applies()

@@ -37,7 +37,7 @@ func runsScript(t *testing.T, dir, script string) string {
 	cmd.Dir, cmd.Env = dir, append(os.Environ(), "PROGRAM="+harness.Binary(t))
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		t.Fatalf("%v: %s", err, out)
+		t.Fatalf("the bash script failed: %v: %s", err, out)
 	}
 	return strings.TrimSpace(string(out))
 }
@@ -140,7 +140,7 @@ func TestTerraformPlansHostsWithOneOpenPort(t *testing.T) {
 		`daemon-reload try-restart Environment=HTTPS_PROXY=http://b:3128 daemon-reload try-restart none ` +
 		`HTTPS_PROXY=http://a:3128 iapmesh leave TimeoutStopSec=infinity`
 	if got = strings.ReplaceAll(got, "\n", " "); got != want {
-		t.Errorf("got  %s\nwant %s", got, want)
+		t.Errorf("commands and unit settings of node.sh as the HTTP proxy changes:\ngot  %s\nwant %s", got, want)
 	}
 }
 
@@ -165,7 +165,8 @@ func TestTerraformRefusesSecretsInUserDataWithoutShowingThem(t *testing.T) {
 			join_addresses = ["control.example.com:7443"]
 			`+variables)
 		if out, err := tf.try("plan"); err == nil || !strings.Contains(out, want) || strings.Contains(out, "0123") {
-			t.Errorf("%s: want %q, without the secret (%v): %s", variables, want, err, out)
+			t.Errorf("terraform plan with %s: want a failure that contains %q and not the secret; got error %v: %s",
+				variables, want, err, out)
 		}
 	}
 }
@@ -192,7 +193,8 @@ func TestTerraformRendersUserDataForTokens(t *testing.T) {
 	variables("iapk_0123")
 	if out, err := tf.try("plan"); err == nil || !strings.Contains(out, "key must demand a token") ||
 		strings.Contains(out, "iapk_0123") {
-		t.Errorf("a secret key is accepted, or shown (%v): %s", err, out)
+		t.Errorf("terraform plan with a secret key: got error %v, want \"key must demand a token\" and no key in the output: %s",
+			err, out)
 	}
 
 	variables(key)
@@ -213,16 +215,16 @@ func TestTerraformRendersUserDataForTokens(t *testing.T) {
 	if err != nil || json.Unmarshal(text, &state) != nil ||
 		yaml.Unmarshal([]byte(state.Outputs["user_data"].Value), &m) != nil ||
 		yaml.Unmarshal([]byte(state.Outputs["node_yaml"].Value), &config) != nil {
-		t.Fatalf("%v: %s", err, text)
+		t.Fatalf("cannot read user_data and node_yaml from the Terraform state (read error: %v): %s", err, text)
 	}
 	if config.Join.Key.Text != key {
-		t.Errorf("node.yaml has the key %q", config.Join.Key.Text)
+		t.Errorf("join key in node.yaml = %q, want %q", config.Join.Key.Text, key)
 	}
 
 	const file = "/etc/iapmesh/token-command"
 	command := strings.Replace(strings.Join(config.Join.Token.Command, " "), file, m.file(t, file), 1)
 	if token := runsScript(t, tf.dir, command); token != "A.B.C" {
-		t.Errorf("%s prints %q", command, token)
+		t.Errorf("the token command %s printed %q, want \"A.B.C\"", command, token)
 	}
 
 	start := m.file(t, "/usr/local/sbin/iapmesh-start")

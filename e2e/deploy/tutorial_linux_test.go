@@ -56,10 +56,10 @@ func TestTutorial(t *testing.T) {
 	}
 
 	if left := must.Get(os.ReadDir(filepath.Join(checkout, ".build"))); len(left) > 0 {
-		t.Errorf("the clean-up leaves %v behind", left)
+		t.Errorf("files in .build after the tutorial's clean-up = %v, want none", left)
 	}
 	if running := processesOn(t, host); len(running) != 1 {
-		t.Errorf("want only the shell after the clean-up, got %v", running)
+		t.Errorf("processes after the tutorial's clean-up = %v, want only the shell", running)
 	}
 }
 
@@ -191,7 +191,7 @@ func TestTutorialComparisonFindsDifferences(t *testing.T) {
 
 	for _, want := range []string{page, "...\n" + page} {
 		if diff := new(outputComparer).diff(want, actual); diff != "" {
-			t.Errorf("other IDs and times are rejected:\n%s", diff)
+			t.Errorf("output that differs only in IDs and times is reported as different:\n%s", diff)
 		}
 
 		for name, got := range map[string]string{
@@ -202,7 +202,7 @@ func TestTutorialComparisonFindsDifferences(t *testing.T) {
 			"the old key":   strings.Replace(actual, "on dddddddddddddddd", "on cccccccccccccccc", 1),
 		} {
 			if new(outputComparer).diff(want, got) == "" {
-				t.Errorf("%s is accepted for %q", name, want)
+				t.Errorf("output with %s matches the page %q, want a difference", name, want)
 			}
 		}
 	}

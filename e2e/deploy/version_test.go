@@ -36,7 +36,7 @@ func TestVersionOfEachBuild(t *testing.T) {
 			"CGO_ENABLED=0", "MAKEFLAGS=", "GIT_CONFIG_GLOBAL="+os.DevNull)
 		out, err := cmd.CombinedOutput()
 		if err != nil {
-			t.Fatalf("%s: %v\n%s", script, err, out)
+			t.Fatalf("script %q failed: %v\n%s", script, err, out)
 		}
 		return strings.TrimSpace(string(out))
 	}
@@ -53,7 +53,7 @@ func TestVersionOfEachBuild(t *testing.T) {
 		}
 		if got.Commit != commit || got.Modified != modified || strings.HasSuffix(got.Version, "+dirty") != modified ||
 			!regexp.MustCompile(`^v(0\.[1-9]|[1-9])`).MatchString(got.Version) {
-			t.Errorf("%s: got %+v, want commit %s, modified %v", build, got, commit, modified)
+			t.Errorf("version after %q = %+v, want commit %s, modified %v", build, got, commit, modified)
 		}
 		want := "iapmesh version " + got.Version + " commit " + commit
 		if got := sh(`"$GOBIN/iapmesh" --version`); got != want {

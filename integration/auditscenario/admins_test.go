@@ -96,7 +96,7 @@ func (a *administrator) does(e entry, c apiCall) {
 	a.s.t.Helper()
 	rollout, err := a.try(&e, c)
 	if err != nil {
-		a.s.t.Fatalf("%s: %v", &e, err)
+		a.s.t.Fatalf("the change %s failed: %v", &e, err)
 	}
 
 	e.change = true
@@ -118,7 +118,7 @@ func (a *administrator) isRefused(e entry, c apiCall) {
 func (a *administrator) mustFail(e *entry, c apiCall) {
 	a.s.t.Helper()
 	if _, err := a.try(e, c); !fault.Is(err, fault.Denied) && !fault.Is(err, fault.Unauthenticated) {
-		a.s.t.Fatalf("%s: got %v, want a refusal", e, err)
+		a.s.t.Fatalf("%s: got error %v, want Denied or Unauthenticated", e, err)
 	}
 }
 
@@ -126,7 +126,7 @@ func (a *administrator) mustFail(e *entry, c apiCall) {
 func (a *administrator) reads(e entry, c apiCall) {
 	a.s.t.Helper()
 	if _, err := a.try(&e, c); err != nil {
-		a.s.t.Fatalf("%s: %v", &e, err)
+		a.s.t.Fatalf("the read %s failed: %v", &e, err)
 	}
 	if e.kind == kindSearch {
 		e.during = period{} // the record's time is unpredictable, because it waits in a queue
@@ -217,7 +217,7 @@ func (s *scenario) revokedProfileReturns() {
 			})
 	})
 	if err == nil {
-		s.t.Fatal("a revoked profile can read the status")
+		s.t.Fatal("GetStatus with a revoked profile succeeded, want it refused")
 	}
 
 	e.during.to = e.during.to.Add(patience)

@@ -41,7 +41,7 @@ func (in *investigator) askEverything(t *testing.T) {
 func (in *investigator) ask(t *testing.T, q question) {
 	what := "query audit " + strings.Join(q.args, " ")
 	if !slices.ContainsFunc(in.items, q.answeredBy) {
-		t.Errorf("%s: the list has no answer, so the question tests nothing", what)
+		t.Errorf("%s: no expected entry matches the question, so it tests nothing", what)
 	}
 
 	in.compare(t, what, q.answeredBy, complete(t, what, q, func() ([]report, string) {
@@ -71,7 +71,7 @@ func complete(t *testing.T, what string, q question, ask func() ([]report, strin
 			return reports
 		}
 		if t.Failed() || time.Now().After(deadline) {
-			t.Errorf("%s warns although the log is complete: %s", what, warnings)
+			t.Errorf("%s has warnings although the log is complete, want none: %s", what, warnings)
 			return reports
 		}
 	}
@@ -123,7 +123,7 @@ func (in *investigator) compare(t *testing.T, what string, selects func(item) bo
 	got := map[audit.ID]report{}
 	for _, r := range reports {
 		if _, twice := got[r.id]; twice {
-			t.Errorf("%s: %s appears twice", what, r.id)
+			t.Errorf("%s: the record %s appears twice, want once", what, r.id)
 		}
 		got[r.id] = r
 	}
@@ -133,9 +133,9 @@ func (in *investigator) compare(t *testing.T, what string, selects func(item) bo
 		delete(got, i.stored.ID)
 		switch want := selects(i); {
 		case want && !found:
-			t.Errorf("%s omits %s\n%s", what, i.entry, i.stored)
+			t.Errorf("%s omits the expected record of %s\n%s", what, i.entry, i.stored)
 		case found && !want:
-			t.Errorf("%s includes %s\n%s", what, i.entry, i.stored)
+			t.Errorf("%s includes the record of %s, which does not match the filter\n%s", what, i.entry, i.stored)
 		}
 
 		for name, want := range i.facts() {
@@ -147,7 +147,7 @@ func (in *investigator) compare(t *testing.T, what string, selects func(item) bo
 
 	for id := range got {
 		if !in.isLater(id) && !in.disturbed {
-			t.Errorf("%s includes %s, which the whole log lacks", what, id)
+			t.Errorf("%s includes the record %s, which is not in the unfiltered log", what, id)
 		}
 	}
 }
@@ -173,7 +173,7 @@ func readCSV(t *testing.T, data []byte) (reports []report, warnings string) {
 	t.Helper()
 	rows, err := csv.NewReader(bytes.NewReader(data)).ReadAll()
 	if err != nil {
-		t.Fatalf("%v: %.500s", err, data)
+		t.Fatalf("parse the CSV output: %v: %.500s", err, data)
 	}
 
 	for _, row := range rows[1:] {
@@ -216,7 +216,7 @@ func (in *investigator) checkMisspellings(t *testing.T) {
 		{"--region", "us-eats", "us-east"},
 	} {
 		if _, warnings := in.query(t, tc.flag, tc.typed); !strings.Contains(warnings, tc.meant) {
-			t.Errorf("%s %s does not suggest %s: %q", tc.flag, tc.typed, tc.meant, warnings)
+			t.Errorf("warnings for %s %s do not suggest %s: %q", tc.flag, tc.typed, tc.meant, warnings)
 		}
 	}
 }
@@ -241,7 +241,8 @@ func (in *investigator) checkTables(t *testing.T) {
 				return !slices.ContainsFunc(want, func(text string) bool { return !strings.Contains(line, text) })
 			}
 			if q.answeredBy(i) && !slices.ContainsFunc(lines, showsAll) {
-				t.Errorf("query audit %v: no line has %q\n%s", q.args, want, i.stored)
+				t.Errorf("the table of query audit %v has no line that contains all of %q, for the record\n%s",
+					q.args, want, i.stored)
 			}
 		}
 	}
@@ -273,7 +274,7 @@ func (in *investigator) checkTraces(t *testing.T) {
 			return got.ProvisioningKey == id && got.Joins == want.Joins && got.JoinsRefused == want.JoinsRefused &&
 				got.CallsRefused == want.CallsRefused
 		}) {
-			t.Errorf("trace key %s counts %v, want %v", id, activity.Keys, want)
+			t.Errorf("activity from trace key %s = %v, want %v", id, activity.Keys, want)
 		}
 	}
 }
@@ -290,9 +291,9 @@ func (in *investigator) checkSilentProxy(t *testing.T) {
 	in.mesh.OutlastSilence()
 
 	if _, warnings := in.query(t, "--decision", "deny"); !strings.Contains(warnings, "no response from") {
-		t.Errorf("an answer up to now has the warnings %q, want one about the silent proxy", warnings)
+		t.Errorf("warnings of a query up to now = %q, want one about the silent proxy", warnings)
 	}
 	if _, warnings := in.query(t, "--decision", "deny", "--until", earlier); warnings != "" {
-		t.Errorf("an answer that ends before the silence warns: %s", warnings)
+		t.Errorf("warnings of a query that ends before the proxy's silence = %q, want none", warnings)
 	}
 }

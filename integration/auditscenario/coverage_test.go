@@ -76,17 +76,17 @@ func requireCases(t *testing.T, what string, all, covered []string, exempt exemp
 	excused := strings.Fields(strings.Join(slices.Collect(maps.Values(exempt)), " "))
 	for _, name := range slices.Compact(slices.Sorted(slices.Values(all))) {
 		if !slices.Contains(covered, name) && !slices.Contains(excused, name) {
-			t.Errorf("the %s %q has no case: add a step or a question for it", what, name)
+			t.Errorf("the %s %q is not covered: add a scenario step or a question for it", what, name)
 		}
 	}
 
 	for _, name := range excused {
 		if slices.Contains(covered, name) || !slices.Contains(all, name) {
-			t.Errorf("the %s %q needs no exemption", what, name)
+			t.Errorf("the %s %q is exempt although it is covered or no longer exists: remove its exemption", what, name)
 		}
 	}
 	if len(all) == 0 {
-		t.Errorf("no %s was found in the product", what)
+		t.Errorf("found no %s in the product, so the coverage check tests nothing", what)
 	}
 }
 

@@ -122,11 +122,11 @@ func (in *investigator) readWholeLog() {
 	}
 
 	for _, e := range missing {
-		t.Errorf("the log lacks: %s", e)
+		t.Errorf("the audit log lacks the expected record: %s", e)
 	}
 	for _, r := range extra {
 		if !in.disturbed {
-			t.Errorf("the list lacks: %s", r)
+			t.Errorf("the audit log has an unexpected record: %s", r)
 		}
 	}
 }
@@ -148,7 +148,7 @@ func (in *investigator) isPacked(i item) bool {
 // pack moves the clock until the aggregator closes its segments, and waits until it has converted them.
 func (in *investigator) pack() {
 	if slices.ContainsFunc(in.items, in.isPacked) {
-		in.t.Fatal("records were packed before the first questions ended")
+		in.t.Fatal("some records were packed into Parquet files before the first round of queries ended, want all still in segments")
 	}
 
 	// A segment is closed after an hour, which is also when a console session expires. So sign in again

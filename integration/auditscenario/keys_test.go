@@ -78,7 +78,7 @@ func (s *scenario) join(region, keyName, from string) (*site, keyring.Provisioni
 // retireNode joins a third proxy, and then quarantines and revokes it.
 func (s *scenario) retireNode() {
 	spare, _ := s.join("ap-south", "spare", fromSpare)
-	s.mesh.Eventually("the aggregator has the node's log",
+	s.mesh.Eventually("the aggregator has stored the spare node's audit log",
 		func() bool { return spare.Node().AuditLogEnd.GetStored() > 0 })
 
 	spare.Stop()
@@ -99,7 +99,7 @@ func (s *scenario) leakProvisioningKey(leaked keyring.ProvisioningSecret) {
 		call(iapmeshv1.KeyServiceClient.ResumeKey, &iapmeshv1.ResumeKeyRequest{Key: leaked.ID()}))
 
 	successor := s.rotateKey("proxies", leaked)
-	s.mesh.Eventually("the edge follows the rotation",
+	s.mesh.Eventually("the edge proxy is bound to the successor key",
 		func() bool { return s.edge.Node().BoundKey == successor.ID() })
 	s.add(entry{kind: audit.KindRotation, action: "node.rebind", by: leader, change: true,
 		keys: []string{leaked.ID(), successor.ID()}})
@@ -112,7 +112,7 @@ func (s *scenario) leakProvisioningKey(leaked keyring.ProvisioningSecret) {
 	})
 	during := timed(func() {
 		if late.TryStart() == nil {
-			s.t.Fatal("a node joined with a revoked key")
+			s.t.Fatal("a node joined with a revoked key, want the join refused")
 		}
 	})
 	s.add(entry{kind: audit.KindJoin, during: during, by: person{subject: "key/" + leaked.ID()}, from: fromLeak,

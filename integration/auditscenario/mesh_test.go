@@ -250,7 +250,7 @@ func (s *scenario) attempt(what string, step func() error) (during period) {
 		<-time.After(pause)
 	}
 
-	s.t.Fatalf("%s: %v", what, err)
+	s.t.Fatalf("%s: still failing after all retries: %v", what, err)
 	return during
 }
 

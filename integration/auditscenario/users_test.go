@@ -195,7 +195,7 @@ func (s *scenario) signIn(email string, at *site, from, path string, device *tls
 	s.add(entry{kind: audit.KindGroups, by: c.person, session: c.session, device: c.device})
 	c.listRequest(path, audit.Allow, r)
 
-	s.mesh.Eventually("the leader knows of the sign-in", func() bool {
+	s.mesh.Eventually("the leader lists the new session", func() bool {
 		var known iapmeshv1.ListSessionsResponse
 		s.owner.reads(entry{},
 			call(iapmeshv1.SessionServiceClient.ListSessions, &iapmeshv1.ListSessionsRequest{}, &known))

@@ -40,7 +40,7 @@ func TestNodeFollowsItsKeyThroughRotationAndRevocation(t *testing.T) {
 
 	mesh.RevokeKey(second.ID, iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	if got := edge.Node().State; got != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
-		t.Errorf("after its key was revoked, the node is %s", got)
+		t.Errorf("node state after its key was revoked = %s, want quarantined", got)
 	}
 	mesh.In("eu-west").EventuallyRefuses(ana) // the quarantined node issued her session
 	refusesJoin(t, mesh, "after-revocation", second.ID, fault.Denied)

@@ -39,6 +39,6 @@ func TestRestoreBringsBackConfigurationAndKeepsRevocations(t *testing.T) {
 	refusesJoin(t, mesh, "leaked", leaked.ID, fault.Denied)
 	region.EventuallyRefuses(bob)
 	if resp := region.TrySignIn("bob@example.com"); resp.Header.Get("X-Iapmesh-Response") != "blocked" {
-		t.Errorf("a user who was blocked after the snapshot signs in and gets %s", resp.Status)
+		t.Errorf("sign-in of a user who was blocked after the snapshot: got %s, want the response \"blocked\"", resp.Status)
 	}
 }

@@ -16,7 +16,7 @@ func TestOneSignInServesEveryRegion(t *testing.T) {
 
 	for _, region := range mesh.Regions() {
 		if echo := region.Verifies(ana); echo.ServedBy != region.Name {
-			t.Errorf("%s: served by %q", region.Name, echo.ServedBy)
+			t.Errorf("request to %s was served by %q, want the same region", region.Name, echo.ServedBy)
 		}
 	}
 
@@ -36,7 +36,7 @@ func TestRotationKeepsSessionsValid(t *testing.T) {
 		before[kid] = true
 	}
 
-	mesh.Eventually("every key that signed verifies only, and another signs", func() bool {
+	mesh.Eventually("the old signing keys are verify-only and as many new keys are active", func() bool {
 		signing := 0
 		for _, region := range mesh.Regions() {
 			region.Serves(ana, http.StatusOK) // the session must work at every step of the rotation
@@ -71,7 +71,7 @@ func TestRevocationClosesOpenStreams(t *testing.T) {
 		select {
 		case <-ended:
 		case <-time.After(nodetest.Patience):
-			t.Errorf("%s: the stream goes on after the revocation", name)
+			t.Errorf("%s: the stream is still open after the revocation, want it closed", name)
 		}
 	}
 }

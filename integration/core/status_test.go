@@ -90,7 +90,8 @@ func TestStatusOverGRPCFollowsFailover(t *testing.T) {
 	if !got.WithoutLeader || got.Leader != "" || len(got.Nodes) != 3 ||
 		slices.ContainsFunc(got.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Live || n.Leader }) ||
 		len(got.Warnings) != 1 || got.Warnings[0].Kind != iapmeshv1.WarningKind_WARNING_KIND_NO_LEADER {
-		t.Errorf("status without quorum: %v", got)
+		t.Errorf("status without quorum = %v, want no leader, 3 nodes that are not live, and only the NO_LEADER warning",
+			got)
 	}
 }
 
@@ -116,46 +117,48 @@ func TestGoClientCallsTheMesh(t *testing.T) {
 	} {
 		c, err := dial()
 		if err != nil {
-			t.Fatal(name, err)
+			t.Fatalf("%s: dial: %v", name, err)
 		}
 		defer c.Close()
 
 		stream, err := iapmeshv1.NewClusterServiceClient(c.Conn()).WatchStatus(t.Context(),
 			&iapmeshv1.WatchStatusRequest{})
 		if err != nil {
-			t.Fatal(name, err)
+			t.Fatalf("%s: WatchStatus: %v", name, err)
 		}
 		if got, err := stream.Recv(); err != nil || got.GetStatus().GetMeshId() != p.Mesh {
-			t.Errorf("%s: stream: %v, %v", name, got, err)
+			t.Errorf("%s: first WatchStatus message = %v, %v; want a status with the profile's mesh ID", name, got, err)
 		}
 		if got, err := c.Status(t.Context()); err != nil || got.GetMeshId() != p.Mesh {
-			t.Errorf("%s: status: %v, %v", name, got, err)
+			t.Errorf("%s: Status = %v, %v; want a status with the profile's mesh ID", name, got, err)
 		}
 
 		_, err = iapmeshv1.NewKeyServiceClient(c.Conn()).GetKey(t.Context(), &iapmeshv1.GetKeyRequest{Key: "nothing"})
 		if status.Code(err) != codes.NotFound {
-			t.Errorf("%s: a key that does not exist: %v", name, err)
+			t.Errorf("%s: GetKey of an unknown key: got error %v, want NotFound", name, err)
 		}
 
 		err = c.Conn().Invoke(t.Context(), "/iapmesh.v1.LaterService/Get", &iapmeshv1.GetKeyRequest{},
 			&iapmeshv1.GetKeyResponse{})
 		if status.Code(err) != codes.Unimplemented {
-			t.Errorf("%s: a call of a later release: %s, %v", name, status.Code(err), err)
+			t.Errorf("%s: call of an RPC from a later release: got %s (%v), want Unimplemented", name, status.Code(err), err)
 		}
 
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()
 		if _, err := c.Status(ended); status.Code(err) != codes.Canceled {
-			t.Errorf("%s: a context that has ended: %s, %v", name, status.Code(err), err)
+			t.Errorf("%s: Status with a canceled context: got %s (%v), want Canceled", name, status.Code(err), err)
 		}
 
 		ca, err := c.CA()
 		if admin, expires := c.Admin(); err != nil || !ca.IsCA || admin != p.Name || !expires.After(mesh.Now()) {
-			t.Errorf("%s: administrator %s until %s, CA: %v", name, admin, expires, err)
+			t.Errorf("%s: Admin = %s, expires %s, CA error = %v; want the profile's name, a future expiry and a CA certificate",
+				name, admin, expires, err)
 		}
 	}
 
 	if saved, err := profile.Load(path); err != nil || saved.Epoch() == 0 || len(saved.Learned) == 0 {
-		t.Errorf("what the mesh said of its control nodes was not saved: %v", err)
+		t.Errorf("saved profile lacks the epoch or the control nodes that the client learned, want both (load error: %v)",
+			err)
 	}
 }

@@ -202,10 +202,10 @@ func needs(t *testing.T, programs ...string) {
 	for _, program := range programs {
 		_, err := exec.LookPath(program)
 		if err != nil && os.Getenv("CI") == "true" {
-			t.Fatalf("CI lacks %s", program)
+			t.Fatalf("%s is not installed, but CI requires it", program)
 		}
 		if err != nil {
-			t.Skipf("this machine lacks %s", program)
+			t.Skipf("%s is not installed", program)
 		}
 	}
 }
@@ -231,7 +231,7 @@ func evaluate[Result any](t *testing.T, filter string, w *world) (result Result)
 		t.Fatalf("jq %s: %v\n%s", filter, err, &stderr)
 	}
 	if err := json.Unmarshal(out, &result); err != nil {
-		t.Fatalf("jq %s: %v\n%s", filter, err, out)
+		t.Fatalf("jq %s: cannot decode the output: %v\n%s", filter, err, out)
 	}
 	return result
 }

@@ -78,7 +78,7 @@ func TestNeededForQuorum(t *testing.T) {
 				want = "The mesh needs it for its quorum while these control nodes are down: " + tc.waitsFor
 			}
 			if got := evaluate[string](t, fmt.Sprintf(".status | needed_for_quorum(%q)", tc.stop), w); got != want {
-				t.Errorf("stopping %s: got %q, want %q", tc.stop, got, want)
+				t.Errorf("needed_for_quorum(%s) = %q, want %q", tc.stop, got, want)
 			}
 		})
 	}
@@ -112,7 +112,7 @@ func TestHasEnoughVoters(t *testing.T) {
 			tc.change(w)
 
 			if got := evaluate[bool](t, ".status | has_enough_voters", w); got != tc.want {
-				t.Errorf("got %t, want %t", got, tc.want)
+				t.Errorf("has_enough_voters = %t, want %t", got, tc.want)
 			}
 		})
 	}

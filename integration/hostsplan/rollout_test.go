@@ -89,7 +89,7 @@ func (r *rollout) run(wantError string, env ...string) []string {
 		"PATH="+must.Get(filepath.Abs("testdata/bin"))+":"+os.Getenv("PATH"))
 	out, err := cmd.CombinedOutput()
 	if (err != nil) != (wantError != "") || !strings.Contains(string(out), wantError) {
-		r.t.Fatalf("the rollout ended with %v, want the error %q:\n%s", err, wantError, out)
+		r.t.Fatalf("mesh.sh: got error %v, want the error %q (empty means success); output:\n%s", err, wantError, out)
 	}
 
 	calls := strings.Split(string(must.Get(os.ReadFile(filepath.Join(r.dir, "calls")))), "\n")

@@ -146,7 +146,7 @@ func TestSelectorsMatchAsInTheMesh(t *testing.T) {
 		got := evaluate[[]bool](t, fmt.Sprintf(".routes | map(selects(%q))", selector), w)
 		want := []bool{w.Routes[0].Selected(selector), w.Routes[1].Selected(selector)}
 		if !slices.Equal(got, want) {
-			t.Errorf("%q selects %v, want %v", selector, got, want)
+			t.Errorf("selector %q matches the routes: jq = %v, want %v as in Route.Selected", selector, got, want)
 		}
 	}
 }

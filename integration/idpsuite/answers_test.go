@@ -62,7 +62,8 @@ func TestOnlyARefusalOfTheUserEndsASession(t *testing.T) {
 	c.until(time.Hour+step, func() {})
 	for i, u := range users {
 		if ended := !u.fetches("any"); ended != cases[i].ends {
-			t.Errorf("%s, %v: the session has ended: %v", cases[i].of.name, cases[i].refusal, ended)
+			t.Errorf("%s, refresh response %v: session ended = %v, want the opposite",
+				cases[i].of.name, cases[i].refusal, ended)
 		}
 	}
 }
@@ -82,10 +83,10 @@ func TestAutheliaDeletionEndsConnections(t *testing.T) {
 	c.until(time.Hour+2*step, func() {})
 
 	if !streams[0].ends() {
-		t.Error("a deleted user's connection stays open")
+		t.Error("the deleted user's connection is still open, want it closed")
 	}
 	if !streams[1].open() {
-		t.Error("a connection ended for lack of claims that were never requested")
+		t.Error("the connection was closed because of claims that were never requested, want it open")
 	}
 }
 
@@ -102,7 +103,7 @@ func TestAWrongClientSecretSignsNobodyOut(t *testing.T) {
 
 	for _, u := range users {
 		if !u.fetches("staff") {
-			t.Errorf("%s: the session has ended", u)
+			t.Errorf("%s: the session ended after the client secret became invalid, want it to continue", u)
 		}
 	}
 
@@ -110,7 +111,7 @@ func TestAWrongClientSecretSignsNobodyOut(t *testing.T) {
 	warnings := strings.Join(c.applyAgain(), "\n")
 	for _, s := range c.servers {
 		if !strings.Contains(warnings, "IdentityProvider/"+s.name+": users cannot sign in: its token endpoint answers") {
-			t.Errorf("apply does not warn of the secret of %s:\n%s", s.name, warnings)
+			t.Errorf("Apply has no warning about the client secret of %s; warnings:\n%s", s.name, warnings)
 		}
 	}
 }
@@ -149,20 +150,21 @@ func TestWhatARefreshLeavesOutComesBackThroughTheBrowser(t *testing.T) {
 	c.until(3*time.Hour, func() {
 		for i, u := range users {
 			if status, text := u.visit(needs[i]); status != http.StatusOK || u.forms() != 1 {
-				t.Fatalf("%s: %d after %d forms: %s", u, status, u.forms(), text)
+				t.Fatalf("%s: got status %d after %d login forms, want 200 after 1 form: %s", u, status, u.forms(), text)
 			}
 			if c.elapsed == time.Hour && !u.stream.open() {
-				t.Errorf("%s: a request was cut off while its token lasts", u)
+				t.Errorf("%s: the connection was closed while its token is still valid, want it open", u)
 			}
 			if c.elapsed == time.Hour+2*step && (u.fetches(needs[i]) || !u.stream.ends()) {
-				t.Errorf("%s: the old value outlasts session.recheck", u)
+				t.Errorf("%s: the old claim still grants access after session.recheck, want requests refused and the connection closed",
+					u)
 			}
 		}
 	})
 
 	for _, u := range users {
 		if !others[u].open() {
-			t.Errorf("%s: a connection that does not need the value has ended", u)
+			t.Errorf("%s: a connection that does not depend on the missing claim was closed, want it open", u)
 		}
 	}
 }
@@ -215,14 +217,14 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 			want = "You are signed in as ana@gmail.com"
 		}
 		if status, text := u.visit("mail"); status != http.StatusForbidden || !strings.Contains(text, want) {
-			t.Errorf("%s: %d, want 403 and %q: %s", u, status, want, text)
+			t.Errorf("%s: status = %d, want 403 and the text %q; page: %s", u, status, want, text)
 		}
 	}
 
 	c.until(time.Hour+step, func() {})
 	for _, u := range users {
 		if u.fetches("mail") {
-			t.Errorf("%s: a refresh has verified the address", u)
+			t.Errorf("%s: the domain rule matches after a refresh, want the email to stay unverified", u)
 		}
 	}
 }
@@ -237,11 +239,12 @@ func TestASilentSignInDoesNotRenewTheSecondFactor(t *testing.T) {
 
 	c.until(2*time.Hour, func() { u.opens("any") })
 	if u.opens("mfa1") || !u.opens("mfa12") {
-		t.Errorf("%s: the second factor is renewed or lost", u)
+		t.Errorf("%s: silent sign-ins changed the age of the MFA, want the 1h MFA route denied and the 12h MFA route allowed",
+			u)
 	}
 
 	if u.signOut(); !u.opens("mfa1") {
-		t.Errorf("%s: a new second factor does not count", u)
+		t.Errorf("%s: the 1h MFA route is denied after a new sign-in with MFA, want it allowed", u)
 	}
 }
 
@@ -249,7 +252,7 @@ func TestAUserWhoMayNotHaveOfflineAccessSignsInWithout(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{variant(keycloak(), "keycloak", func(p *profile) { p.oidc += "\n  access_type: offline" })})
 	if u := c.signIn(c.servers[0], "ana", false); u.forms() != 2 {
-		t.Errorf("%s: %d forms, want one with offline_access, and one without", u, u.forms())
+		t.Errorf("%s: login forms = %d, want 2: one with offline_access, and one without", u, u.forms())
 	}
 }
 
@@ -268,7 +271,8 @@ func TestUsingAnotherAccountEndsTheConnectionsOfTheFirst(t *testing.T) {
 		u.sitsDown("bob", false)
 		other := c.mesh.In(region).URL(nodetest.EchoHost, "/.iapmesh/sign_in?account=other&rd="+u.address("any").Path)
 		if status, text := u.follow(u.browser.Get(t.Context(), other)); status != http.StatusOK || u.forms() != 1 {
-			t.Fatalf("%s: %d after %d forms: %s", u, status, u.forms(), text)
+			t.Fatalf("%s: switching accounts: got status %d after %d login forms, want 200 after 1 form: %s",
+				u, status, u.forms(), text)
 		}
 		c.mesh.Eventually(u.String()+" has no connection of ana", func() bool { return !u.stream.open() })
 	}
@@ -281,13 +285,13 @@ func TestSigningOutAfterTheLastTokenEndsConnections(t *testing.T) {
 
 	c.until(2*time.Hour, func() {})
 	if !u.stream.open() {
-		t.Fatalf("%s: the connection has ended by itself", u)
+		t.Fatalf("%s: the connection closed before the sign-out, want it open", u)
 	}
 
 	if _, text := u.signOut(); !strings.Contains(text, "Your session has ended in every region") {
-		t.Errorf("%s: %s", u, text)
+		t.Errorf("%s: the sign-out page does not say that the session ended in every region: %s", u, text)
 	}
-	c.mesh.Eventually("the connection ends", func() bool { return !u.stream.open() })
+	c.mesh.Eventually("the connection is closed", func() bool { return !u.stream.open() })
 }
 
 func TestAUserCannotAvoidChecksByDecliningARefreshToken(t *testing.T) {
@@ -300,7 +304,7 @@ func TestAUserCannotAvoidChecksByDecliningARefreshToken(t *testing.T) {
 	u := c.everywhere("mallory")[0]
 
 	if c.until(time.Hour+2*step, func() {}); !u.stream.ends() {
-		t.Errorf("%s: the connection outlasts session.recheck", u)
+		t.Errorf("%s: the connection is still open after session.recheck, want it closed", u)
 	}
 }
 
@@ -309,7 +313,7 @@ func TestASignOutRevokesTheTokenOfGitHub(t *testing.T) {
 	c := newCompany(t, []profile{gitHub()})
 	u := c.signIn(c.servers[0], "ana", false)
 	u.signOut()
-	c.mesh.Eventually("GitHub has no token of the user", func() (none bool) {
+	c.mesh.Eventually("GitHub has revoked the user's token", func() (none bool) {
 		u.at.change(func() { none = len(u.at.grants) == 0 })
 		return none
 	})
@@ -359,13 +363,13 @@ func TestApplyWarnsOfWhatWillNotWork(t *testing.T) {
 
 	for ref, text := range want {
 		if !slices.ContainsFunc(warnings, func(w string) bool { return strings.HasPrefix(w, ref+": ") && strings.Contains(w, text) }) {
-			t.Errorf("no warning about %s says %q", ref, text)
+			t.Errorf("no warning about %s contains %q, want one", ref, text)
 		}
 	}
 
 	for _, w := range warnings {
 		if ref, _, _ := strings.Cut(w, ": "); strings.HasPrefix(ref, "IdentityProvider/") && want[ref] == "" {
-			t.Errorf("a warning about a provider that works: %s", w)
+			t.Errorf("unexpected warning about a correctly configured provider: %s", w)
 		}
 	}
 }

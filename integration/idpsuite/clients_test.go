@@ -110,7 +110,7 @@ func (u *user) loginCLI() *cliLogin {
 	key, ok := postForm[login.CommandLineKey](u, nodetest.SignInHost, login.PathCode,
 		url.Values{"code": {code[1]}, "verifier": {verifier}})
 	if !ok {
-		u.c.t.Fatalf("%s: the CLI's code was refused", u)
+		u.c.t.Fatalf("%s: exchanging the CLI login code was refused, want success", u)
 	}
 	return &cliLogin{u: u, key: key}
 }
@@ -149,7 +149,7 @@ func postForm[T any](u *user, host, path string, form url.Values) (result T, ok 
 		must.Do(t, json.NewDecoder(resp.Body).Decode(&result))
 	case http.StatusUnauthorized, http.StatusForbidden:
 	default:
-		t.Fatalf("%s: POST %s: %s", u, path, resp.Status)
+		t.Fatalf("%s: POST %s: got %s, want 200, 401 or 403", u, path, resp.Status)
 	}
 	return result, resp.StatusCode == http.StatusOK
 }

@@ -123,7 +123,7 @@ func (c *company) applyAgain() (warnings []string) {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
 	}
 
-	c.mesh.Eventually("the leader has had the time to ask all providers", func() bool {
+	c.mesh.Eventually("Apply has probed all providers without a timeout", func() bool {
 		err = c.mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			resp, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, req, o...)
 			warnings = resp.GetWarnings()
@@ -207,7 +207,7 @@ func (c *company) signIn(s *server, name string, secondFactor bool) *user {
 	u := &user{c: c, at: s, browser: c.emptyBrowser()}
 	u.sitsDown(name, secondFactor)
 	if status, text := u.visit("any"); status != http.StatusOK {
-		c.t.Fatalf("%s: sign in: %d %s", u, status, text)
+		c.t.Fatalf("%s: sign-in status = %d, want 200: %s", u, status, text)
 	}
 
 	u.cookies = u.browser.Client.Jar.Cookies(u.address("any"))
@@ -223,7 +223,7 @@ func (c *company) awaitSession(u *user) *iapmeshv1.SessionStatus {
 	id, _ := session.ReadRenewal(r)
 
 	var found []*iapmeshv1.SessionStatus
-	c.mesh.Eventually("the leader has the sign-in", func() bool {
+	c.mesh.Eventually("the leader has recorded the sign-in", func() bool {
 		found = call(c, iapmeshv1.NewSessionServiceClient, iapmeshv1.SessionServiceClient.ListSessions,
 			&iapmeshv1.ListSessionsRequest{Name: id}).Sessions
 		return len(found) == 1
@@ -277,7 +277,7 @@ func (u *user) follow(page *http.Response, err error) (status int, text string) 
 	u.c.t.Helper()
 	for range maxPages {
 		if err != nil {
-			u.c.t.Fatalf("%s: %v", u, err)
+			u.c.t.Fatalf("%s: load page: %v", u, err)
 		}
 		body, _ := io.ReadAll(page.Body)
 		page.Body = io.NopCloser(bytes.NewReader(body))
@@ -294,7 +294,7 @@ func (u *user) follow(page *http.Response, err error) (status int, text string) 
 		}
 	}
 
-	u.c.t.Fatalf("%s: the browser is in a loop at %s", u, u.c.lastPage)
+	u.c.t.Fatalf("%s: the browser is in a redirect loop at %s", u, u.c.lastPage)
 	return 0, ""
 }
 
@@ -337,12 +337,12 @@ func (u *user) request(route string, cookies []*http.Cookie) (int, []*http.Cooki
 
 	resp, err := u.browser.Client.Transport.RoundTrip(r)
 	if err != nil {
-		u.c.t.Fatalf("%s: %v", u, err)
+		u.c.t.Fatalf("%s: GET request: %v", u, err)
 	}
 	defer resp.Body.Close()
 
 	if !slices.Contains([]int{http.StatusOK, http.StatusUnauthorized, http.StatusForbidden}, resp.StatusCode) {
-		u.c.t.Fatalf("%s: %s", u, resp.Status)
+		u.c.t.Fatalf("%s: status = %s, want 200, 401 or 403", u, resp.Status)
 	}
 	return resp.StatusCode, resp.Cookies()
 }
@@ -375,7 +375,7 @@ func (u *user) connect(route string) *connection {
 	r.Header.Set("Accept", "text/event-stream")
 	resp, err := u.browser.Client.Do(r)
 	if err != nil || resp.StatusCode != http.StatusOK {
-		u.c.t.Fatalf("%s: connect: %v, %v", u, resp, err)
+		u.c.t.Fatalf("%s: opening an event stream: got %v, %v; want status 200", u, resp, err)
 	}
 	return &connection{pings, resp.Body}
 }

@@ -112,12 +112,13 @@ func (c *company) callsOfASignIn(s *server, troubles map[string]*trouble, routes
 	u := &user{c: c, at: s, browser: c.emptyBrowser()}
 	u.sitsDown("first", false)
 	if !u.opens("mail") || !u.opens("staff") || slices.ContainsFunc(routes, u.opens) {
-		c.t.Fatalf("%s: the rules do not hold while all calls work", u)
+		c.t.Fatalf("%s: wrong access without any injected failure, want the mail and staff routes allowed and the forbid routes denied",
+			u)
 	}
 
 	s.change(func() { paths = slices.Sorted(maps.Keys(calls)) })
 	if len(paths) < 2 {
-		c.t.Fatalf("%s: only these calls: %q", u, paths)
+		c.t.Fatalf("%s: provider calls during sign-in = %q, want at least 2", u, paths)
 	}
 	return paths
 }
@@ -136,11 +137,11 @@ func TestNoFailedCallOfASignInPassesAForbid(t *testing.T) {
 				u.sitsDown(fmt.Sprintf("user%d-%d", i, j), false)
 				s.change(func() { troubles[u.name] = fails })
 				if u.opens("any") && slices.ContainsFunc(routes, u.opens) {
-					t.Errorf("%s: passes a forbid while %s answers %v", u, path, failure)
+					t.Errorf("%s: bypassed a forbid policy when %s returned %v, want access denied", u, path, failure)
 				}
 				s.change(func() {
 					if !fails.met {
-						t.Errorf("%s: %s was not called", u, path)
+						t.Errorf("%s: %s was never called, so the injected failure was not tested", u, path)
 					}
 				})
 			}
@@ -176,11 +177,11 @@ func TestNoFailedCallOfARenewalPassesAForbid(t *testing.T) {
 	c.mesh.Drift(time.Hour + step/2)
 	for u, fails := range planned {
 		if slices.ContainsFunc(routes, u.fetches) {
-			t.Errorf("%s: passes a forbid while %s answers %v", u, fails.path, fails.answer)
+			t.Errorf("%s: bypassed a forbid policy when %s returned %v, want access denied", u, fails.path, fails.answer)
 		}
 		u.at.change(func() {
 			if !fails.met {
-				t.Errorf("%s: %s was not called", u, fails.path)
+				t.Errorf("%s: %s was never called, so the injected failure was not tested", u, fails.path)
 			}
 		})
 	}
@@ -202,14 +203,14 @@ func TestAWithheldAddressCountsAsNoneOnlyWhileNoPolicyReadsIt(t *testing.T) {
 	bob := &user{c: c, at: c.servers[0], browser: c.emptyBrowser()}
 	bob.sitsDown("bob", false)
 	if status, _ := bob.visit("any"); status != http.StatusServiceUnavailable {
-		t.Errorf("%s: %d after a passing fault", bob, status)
+		t.Errorf("%s: status after a transient provider error = %d, want 503", bob, status)
 	}
 
 	routes := c.forbid()
 	c.until(time.Hour+step, func() {})
 	for _, u := range users {
 		if slices.ContainsFunc(routes, u.fetches) || slices.ContainsFunc(routes, u.opens) {
-			t.Errorf("%s: passes a forbid", u)
+			t.Errorf("%s: bypassed a forbid policy with a withheld email, want access denied", u)
 		}
 	}
 }
@@ -229,7 +230,7 @@ func TestAWithheldAddressPassesNoBlock(t *testing.T) {
 	s.change(func() { troubles["ana"] = &trouble{path: "/api/v3/user/emails", answer: answer{404, "{}"}} })
 
 	if status, _ := again.visit("any"); status != http.StatusServiceUnavailable {
-		t.Errorf("%s: %d", again, status)
+		t.Errorf("%s: sign-in status with a withheld email = %d, want 503", again, status)
 	}
 }
 
@@ -249,12 +250,12 @@ func TestAForbidReachesAConnectionWhoseAddressARefreshLeftOut(t *testing.T) {
 	stream := c.signIn(c.servers[0], "ana", false).connect("any")
 	c.until(time.Hour+2*step, func() {})
 	if !stream.open() {
-		t.Fatal("the connection has ended without a forbid")
+		t.Fatal("the connection closed before the forbid policy was applied, want it open")
 	}
 
 	c.mesh.Apply(`{kind: Policy, name: late, cedar: '@id("late") forbid (principal is User, action, resource) ` +
 		`when { principal has domain && principal.domain == "example.com" };'}`)
 	if !stream.ends() {
-		t.Error("the connection passes the forbid")
+		t.Error("the connection is still open after the forbid policy was applied, want it closed")
 	}
 }

@@ -22,7 +22,7 @@ func (u *user) postsAt(proxy *nodetest.Region, route string) int {
 
 	resp, err := u.browser.Client.Transport.RoundTrip(r)
 	if err != nil {
-		u.c.t.Fatalf("%s: %v", u, err)
+		u.c.t.Fatalf("%s: POST request: %v", u, err)
 	}
 	defer resp.Body.Close()
 	return resp.StatusCode
@@ -54,7 +54,7 @@ func TestLosingLeaderDoesNotRestoreAccess(t *testing.T) {
 
 	for _, u := range users {
 		if status := u.postsAt(proxy, "any"); status != http.StatusUnauthorized {
-			t.Errorf("%s: status %d", u, status)
+			t.Errorf("%s: status for a disabled user at the partitioned proxy = %d, want 401", u, status)
 		}
 	}
 }
@@ -70,7 +70,7 @@ func TestEndedSignInsStayEndedWithoutLeader(t *testing.T) {
 	c.mesh.Eventually("the sign-out is complete", func() bool { return len(c.mesh.SignedIn()) == 4 })
 	idle.at.change(func() { disabled.disabled, demoted.groups = true, []string{"all"} })
 	c.mesh.Drift(130 * time.Minute)
-	c.mesh.Eventually("the leader has asked the provider, and deleted the sign-out's revocation", func() bool {
+	c.mesh.Eventually("the leader has rechecked the users with the provider, and deleted the sign-out's revocation", func() bool {
 		return idle.fetches("staff") && !disabled.fetches("any") && !demoted.fetches("staff") &&
 			len(c.mesh.Revocations()) == 0
 	})
@@ -79,16 +79,16 @@ func TestEndedSignInsStayEndedWithoutLeader(t *testing.T) {
 	c.mesh.Cut(proxy.Name)
 	c.stopProviders()
 	if status := idle.postsAt(proxy, "mfa12"); status != http.StatusOK {
-		t.Errorf("%s: status %d", idle, status)
+		t.Errorf("%s: status for a valid sign-in at the partitioned proxy = %d, want 200", idle, status)
 	}
 	if status := idle.postsAt(proxy, "mfa1"); status == http.StatusOK {
-		t.Errorf("%s: the offline renewal has reset the age of the MFA", idle)
+		t.Errorf("%s: the 1h MFA route is served after an offline renewal, want the MFA to keep its age", idle)
 	}
 
 	c.mesh.Drift(time.Minute)
 	for _, u := range []*user{disabled, demoted, signedOut, expired} {
 		if status := u.postsAt(proxy, "any"); status != http.StatusUnauthorized {
-			t.Errorf("%s: status %d", u, status)
+			t.Errorf("%s: status for an ended sign-in at the partitioned proxy = %d, want 401", u, status)
 		}
 	}
 }
@@ -110,7 +110,7 @@ func TestProviderCheckKeepsOlderTokensRenewable(t *testing.T) {
 			// Without a token, the request waits for the check.
 			renewal, _ := u.browser.Cookie(u.address("any").String(), session.RenewalCookie)
 			if !u.served("any", []*http.Cookie{renewal}) {
-				t.Fatalf("%s: not renewed", u)
+				t.Fatalf("%s: the session was not renewed, want the renewal cookie accepted", u)
 			}
 		}
 	}
@@ -121,7 +121,7 @@ func TestProviderCheckKeepsOlderTokensRenewable(t *testing.T) {
 	c.mesh.Drift(time.Minute)
 	for _, u := range users {
 		if status := u.postsAt(proxy, "any"); status != http.StatusOK {
-			t.Errorf("%s: status %d", u, status)
+			t.Errorf("%s: status with the original cookies at the partitioned proxy = %d, want 200", u, status)
 		}
 	}
 }
@@ -130,7 +130,7 @@ func TestUncheckedTokenEndsWhenSlowProviderRefuses(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{okta()})
 	u := c.signIn(c.servers[0], "ana", true)
-	c.mesh.Eventually("the leader has the sign-in", func() bool { return len(c.mesh.SignedIn()) == 1 })
+	c.mesh.Eventually("the leader has recorded the sign-in", func() bool { return len(c.mesh.SignedIn()) == 1 })
 	c.mesh.Drift(2 * time.Hour)
 
 	var unchecked []*http.Cookie
@@ -138,7 +138,7 @@ func TestUncheckedTokenEndsWhenSlowProviderRefuses(t *testing.T) {
 		u.disabled = true
 		_, unchecked = u.request("any", u.cookies)
 		if !u.served("any", unchecked) {
-			t.Error("the session does not continue while the provider is slow")
+			t.Error("the request was refused while the provider is slow, want the session to continue")
 		}
 	})
 

@@ -27,7 +27,7 @@ import (
 // match the manual.
 func TestRealProviders(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
-		t.Skip("make e2e-apps runs this test")
+		t.Skip("IAPMESH_APPS is not set: run this test with make e2e-apps")
 	}
 
 	for name, start := range map[string]func(*testing.T, *nodetest.Mesh) provider{
@@ -135,7 +135,7 @@ func (d *daemon) start(cmd *exec.Cmd, env ...string) {
 	waittest.Eventually(d.t, cmd.Path+" listens", func() bool {
 		select {
 		case <-exited:
-			d.t.Fatalf("%s: %s", cmd.Path, cmd.ProcessState)
+			d.t.Fatalf("%s exited before it began to listen: %s", cmd.Path, cmd.ProcessState)
 		default:
 		}
 		conn, err := net.Dial("tcp", d.address)

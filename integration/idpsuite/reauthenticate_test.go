@@ -152,7 +152,8 @@ func TestRepeatedStepUpWithSlowFactor(t *testing.T) {
 		for attempt := 1; attempt <= 2; attempt++ {
 			status, text := u.asksForFactor()
 			if status != http.StatusOK || u.forms() != 1+attempt {
-				t.Errorf("%s: step-up %d: status %d after %d forms: %.300s", s.name, attempt, status, u.forms(), text)
+				t.Errorf("%s: step-up %d: got status %d after %d login forms, want 200 and one new form per step-up: %.300s",
+					s.name, attempt, status, u.forms(), text)
 			}
 		}
 		if s.saml != nil {
@@ -163,7 +164,8 @@ func TestRepeatedStepUpWithSlowFactor(t *testing.T) {
 		s.change(func() { s.login.wanted = never })
 		status, text := u.asksForFactor()
 		if status != http.StatusForbidden || !strings.Contains(text, "that you have just signed in") {
-			t.Errorf("%s: a stale authentication: status %d: %.300s", s.name, status, text)
+			t.Errorf("%s: step-up that reuses the provider's old session: status = %d, want 403 and a page about the missing fresh sign-in: %.300s",
+				s.name, status, text)
 		}
 	}
 }

@@ -138,7 +138,7 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 	var document claims
 	if err := json.Unmarshal([]byte(strings.ReplaceAll(s.discovery, "BASE", s.url)), &document); err != nil {
-		s.t.Errorf("%s: %v", s.name, err)
+		s.t.Errorf("%s: decode the profile's discovery document: %v", s.name, err)
 	}
 
 	switch s.url + r.URL.Path {

@@ -73,7 +73,7 @@ func (u *user) stepsUp(route string) bool {
 	u.c.t.Helper()
 	status, text := u.visit(route)
 	if status != http.StatusForbidden {
-		u.c.t.Fatalf("%s: %s before a step-up: %d %s", u, route, status, text)
+		u.c.t.Fatalf("%s: status of route %s before the step-up = %d, want 403: %s", u, route, status, text)
 	}
 
 	button := stepUpButton.FindStringSubmatch(text)
@@ -89,14 +89,16 @@ func (u *user) stepsUp(route string) bool {
 	before := u.idp.logins(u.name)
 	status, text = u.open(to.String())
 	if n := u.idp.logins(u.name) - before; n > 1 {
-		u.c.t.Errorf("%s: a step-up for %s takes %d logins", u, route, n)
+		u.c.t.Errorf("%s: the step-up for route %s took %d logins, want at most 1", u, route, n)
 	}
 
 	if status != http.StatusOK && (status != http.StatusForbidden || !strings.Contains(text, "does not meet the requirements")) {
-		u.c.t.Errorf("%s: a step-up for %s ends with %d %s", u, route, status, text)
+		u.c.t.Errorf("%s: the step-up for route %s ended with status %d, want 200, or 403 with an explanation: %s",
+			u, route, status, text)
 	}
 	if u.opens(route) != (status == http.StatusOK) || !u.opens("any") {
-		u.c.t.Errorf("%s: after a step-up with %d, the user has the wrong access", u, status)
+		u.c.t.Errorf("%s: wrong access after a step-up with status %d, want the route allowed only after a 200, and the session still valid",
+			u, status)
 	}
 	return status == http.StatusOK
 }
@@ -114,15 +116,15 @@ func TestStepUpFailsWithoutSecondFactor(t *testing.T) {
 	for _, s := range c.servers {
 		u := c.signIn(s, "ana", false)
 		if u.opens("mfa12") {
-			t.Errorf("%s: a password counts as MFA", u)
+			t.Errorf("%s: the MFA route is allowed after a password-only sign-in, want it denied", u)
 		}
 
 		before := s.requestsSoFar()
 		if u.stepsUp("acr") {
-			t.Errorf("%s: has the class without a passkey", u)
+			t.Errorf("%s: the acr step-up succeeded without a passkey, want it to fail", u)
 		}
 		if n := s.requestsSoFar() - before; n > 1 {
-			t.Errorf("%s: a failed step-up asks the provider %d times", u, n)
+			t.Errorf("%s: a failed step-up sent %d sign-in requests to the provider, want at most 1", u, n)
 		}
 	}
 }

@@ -77,17 +77,18 @@ func TestSessionLastsAWorkday(t *testing.T) {
 	c.until(workday-step, func() {
 		for _, u := range users {
 			if status, text := u.visit("staff"); status != http.StatusOK || u.forms() != 1 {
-				c.t.Fatalf("%s: %d after %d forms: %s", u, status, u.forms(), text)
+				c.t.Fatalf("%s: got status %d after %d login forms, want 200 after 1 form: %s", u, status, u.forms(), text)
 			}
 			if !u.stream.open() {
-				c.t.Fatalf("%s: the connection has ended before session.max", u)
+				c.t.Fatalf("%s: the connection closed before session.max, want it open", u)
 			}
 
 			if c.elapsed%(2*time.Hour) != 0 {
 				continue
 			}
 			if u.opens("mfa1") || u.opens("mfa12") != u.at.traits().mfa {
-				c.t.Fatalf("%s: the second factor is renewed or lost", u)
+				c.t.Fatalf("%s: renewals changed the age of the MFA, want the 1h MFA route denied, and the 12h route allowed if the provider reports MFA",
+					u)
 			}
 		}
 	})
@@ -95,7 +96,7 @@ func TestSessionLastsAWorkday(t *testing.T) {
 	c.until(workday+2*step, func() {})
 	for _, u := range users {
 		if !u.stream.ends() || u.fetches("staff") {
-			c.t.Errorf("%s: the session outlasts session.max", u)
+			c.t.Errorf("%s: the session or its connection still works after session.max, want both ended", u)
 		}
 	}
 }
@@ -131,7 +132,7 @@ func disable(c *company, found results) {
 			case out[u] == 0 && !u.fetches("any"):
 				out[u] = c.elapsed
 				if u.opens("any") {
-					c.t.Errorf("%s: the browser is still let in", u)
+					c.t.Errorf("%s: the disabled user's browser can still open the route, want access denied", u)
 				}
 				found.note(u, disabledUser, c.lasted())
 			case out[u] == 0:
@@ -140,7 +141,7 @@ func disable(c *company, found results) {
 			case c.elapsed == workday-step && u.stream.open():
 				found.note(u, disabledConn, short(workday))
 			case c.elapsed == workday+2*step && !u.stream.ends():
-				c.t.Errorf("%s: the connection outlasts session.max", u)
+				c.t.Errorf("%s: the connection is still open after session.max, want it closed", u)
 			}
 		}
 	})
@@ -167,7 +168,7 @@ func providerDown(c *company, found results) {
 
 	for _, u := range users {
 		if status, text := u.visit("staff"); status != http.StatusOK {
-			c.t.Errorf("%s: the provider is back: %d %s", u, status, text)
+			c.t.Errorf("%s: status after the provider recovered = %d, want 200: %s", u, status, text)
 		}
 	}
 }
@@ -183,7 +184,7 @@ func TestSignOutEndsConnectionsAfterManyRechecks(t *testing.T) {
 	c.until(5*time.Hour, func() {
 		for _, u := range users {
 			if !u.opens("any") || !u.stream.open() {
-				t.Fatalf("%s: access has ended before the sign-out", u)
+				t.Fatalf("%s: the session or its connection ended before the sign-out, want both alive", u)
 			}
 		}
 	})
@@ -191,7 +192,7 @@ func TestSignOutEndsConnectionsAfterManyRechecks(t *testing.T) {
 	for _, u := range users {
 		u.signOut()
 		if !u.stream.ends() {
-			t.Errorf("%s: the connection outlasts the sign-out", u)
+			t.Errorf("%s: the connection is still open after the sign-out, want it closed", u)
 		}
 	}
 }

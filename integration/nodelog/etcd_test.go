@@ -33,7 +33,7 @@ func TestLeadershipAndQuorumAreLoggedWithEtcd(t *testing.T) {
 	})
 	log.awaitLeader(before, mesh)
 	if log.has(before, "level=WARN", `error="this node is no longer the leader"`) {
-		t.Error("the transfer caused a warning")
+		t.Error("the leadership transfer logged a \"no longer the leader\" warning, want none")
 	}
 
 	before = len(log.all())

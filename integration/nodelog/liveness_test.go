@@ -34,6 +34,6 @@ func TestLeaderLogsStoppedLostAndReturnedNodes(t *testing.T) {
 	// Dashboards join on this series to show the same node name as the log.
 	want := fmt.Sprintf(`iapmesh_build_info{node="edge-1",region="edge",version=%q} 1`, node.Version())
 	if !strings.Contains(edge.Metrics(), want) {
-		t.Errorf("the metrics lack %s", want)
+		t.Errorf("the proxy's metrics do not contain %s", want)
 	}
 }

@@ -75,7 +75,7 @@ func (l *meshLog) wantNoWarnings() {
 		m := fields.FindStringSubmatch(line)
 		if m == nil {
 			if strings.Contains(line, " level=WARN ") || strings.Contains(line, " level=ERROR ") {
-				l.Errorf("logged: %s", line)
+				l.Errorf("unexpected warning or error in the log: %s", line)
 			}
 			continue
 		}
@@ -90,7 +90,7 @@ func (l *meshLog) wantNoWarnings() {
 		case retried && at.Sub(first) > retrylog.Grace-time.Second:
 			l.Logf("a failure persisted, because this machine is slow: %s", line)
 		default:
-			l.Errorf("logged: %s", line)
+			l.Errorf("unexpected warning or error in the log: %s", line)
 		}
 	}
 }

@@ -32,7 +32,7 @@ func TestStalledRolloutIsLoggedWithEtcd(t *testing.T) {
 
 	reason := "this control node can reach the leader, but eu-1 cannot connect to it at " + updated.API() +
 		". Check its DNS record and its inbound network access"
-	mesh.Eventually("/readyz gives the reason", func() bool {
+	mesh.Eventually("/readyz reports why the node is not ready", func() bool {
 		return strings.Contains(updated.Unready(), reason)
 	})
 	mesh.Drift(time.Minute)

@@ -27,7 +27,7 @@ func TestNormalOperationIsLoggedWithoutWarnings(t *testing.T) {
 	log := &meshLog{T: t}
 	defer log.wantNoWarnings()
 
-	t.Log("start")
+	t.Log("phase: start the mesh")
 	mesh := nodetest.StartPatient(log, "eu", "us", "ap")
 	for _, r := range mesh.Regions() {
 		log.await(0, `msg="node started"`, "node="+r.Config().Name, "version="+node.Version())
@@ -36,7 +36,7 @@ func TestNormalOperationIsLoggedWithoutWarnings(t *testing.T) {
 	moveUpstreamsToUS(mesh)
 	log.await(0, `msg="adding a control node as a non-voter"`, "name=us-1")
 
-	t.Log("join")
+	t.Log("phase: join nodes")
 	key := mesh.IssueKey("edge-key", nil)
 	mesh.AddNodeWithKey(key.File, "edge", "proxy")
 	addAggregator(mesh, "store")
@@ -44,7 +44,7 @@ func TestNormalOperationIsLoggedWithoutWarnings(t *testing.T) {
 	log.await(0, action, "action=join", "name=edge-1", "roles=proxy")
 	log.await(0, action, "action=join", "name=store-1", "roles=aggregator")
 
-	t.Log("rolling restart")
+	t.Log("phase: rolling restart")
 	before := len(log.all())
 	for _, r := range mesh.Regions() {
 		r.RestartWithProbes() // real proxies probe the proxies of other regions
@@ -55,7 +55,7 @@ func TestNormalOperationIsLoggedWithoutWarnings(t *testing.T) {
 	log.await(before, `msg="leadership ended"`)
 	log.awaitLeader(before, mesh)
 
-	t.Log("rotation")
+	t.Log("phase: rotate keys")
 	mesh.RotateKey(key.ID)
 	log.await(0, action, "action=key.rotate", "name=edge-key")
 	mesh.RotateSigningKeys()
@@ -85,7 +85,7 @@ func TestRevocationsAreLoggedByName(t *testing.T) {
 	mesh.AddNodeWithKey(plantKey.File, "plant", "proxy")
 
 	ana := mesh.In("eu").SignIn("ana@example.com")
-	mesh.Eventually("the revocation names the user", func() bool { // the leader learns of a sign-in a little later
+	mesh.Eventually("the revocation's log line names the user", func() bool { // the leader learns of a sign-in a little later
 		mesh.Revoke(ana)
 		return log.has(0, action, "action=revoke.user", "name=ana@example.com")
 	})
@@ -166,7 +166,7 @@ func addAggregator(mesh *nodetest.Mesh, name string) {
 // the leader's name.
 func (l *meshLog) awaitLeader(from int, mesh *nodetest.Mesh) {
 	l.Helper()
-	mesh.Eventually("all control nodes log who leads", func() bool {
+	mesh.Eventually("all running control nodes have logged the current leader", func() bool {
 		leader := mesh.Leader().Config().Name
 		return l.has(from, acquired, "node="+leader) &&
 			!slices.ContainsFunc(mesh.Regions(), func(r *nodetest.Region) bool {

@@ -62,7 +62,7 @@ func (c *cluster) editRoute(args []string) error {
 		c.must(err)
 	}
 	if got != args[0] {
-		c.t.Fatalf("safety: the editor's change is %s, want %s: %v", got, args[0], err)
+		c.t.Fatalf("safety: result of the editor's route change = %s, want %s (error: %v)", got, args[0], err)
 	}
 	return nil
 }

@@ -152,7 +152,7 @@ func TestRestoreWhileProxyRejoins(t *testing.T) {
 	c.must(c.restoreNewMesh(nil))
 	c.setCut(p2, false)
 	if err := p2.AwaitEnd(); !node.StartsAnew(err) {
-		t.Fatalf("p2 exited without rejoining: %v", err)
+		t.Fatalf("p2 exited with %v, want an exit in order to rejoin", err)
 	}
 
 	c.model.now++

@@ -146,7 +146,7 @@ func TestEveryMutatingRPCIsInterrupted(t *testing.T) {
 		case row.Mutates && !covered && why == "":
 			t.Errorf("%s changes state: add it to changes, or give the reason in notInterrupted", name)
 		case why != "" && (covered || !row.Mutates):
-			t.Errorf("%s needs no entry in notInterrupted", name)
+			t.Errorf("%s is covered or does not mutate state: remove it from notInterrupted", name)
 		}
 		delete(excused, name)
 	}

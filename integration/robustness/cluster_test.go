@@ -240,7 +240,7 @@ func call[S, Req, Resp any](
 
 	resp, err = profile.Unary(ctx, client, method, req)
 	if fault.Is(err, fault.Unavailable) || fault.Is(err, fault.Internal) {
-		c.t.Fatalf("liveness: %T fails although the mesh has a quorum: %v", req, err)
+		c.t.Fatalf("liveness: request %T failed although the mesh has a quorum: %v", req, err)
 	}
 	return resp, err
 }
@@ -262,7 +262,7 @@ func (c *cluster) eventually(invariant string, check func() error) {
 
 		waited := time.Since(began)
 		if waited > c.patience {
-			c.t.Fatalf("%s: after %s: %v", invariant, c.patience, err)
+			c.t.Fatalf("%s: check still fails after %s: %v", invariant, c.patience, err)
 		}
 		<-time.After(min(max(waited/5, 20*time.Millisecond), time.Second))
 	}

@@ -150,7 +150,7 @@ func (c *cluster) restoreEtcdAfter(outage func()) error {
 	c.awaitRecoveryOf(marker)
 	stop()
 	for _, p := range admitted {
-		c.t.Fatalf("safety: revoked %s works while the mesh recovers from a restore of etcd", p)
+		c.t.Fatalf("safety: revoked %s was accepted while the mesh recovered from an etcd restore, want it refused", p)
 	}
 
 	e.backupEpoch = c.epoch
@@ -255,8 +255,8 @@ func TestEtcdRestoreIsReportedAfterRestart(t *testing.T) {
 
 	lost := read(c, iapmeshv1.HistoryServiceClient.GetLostCommits, &iapmeshv1.GetLostCommitsRequest{}).Lost
 	if lost.After == nil || !state.RevisionOf(lost.After).Before(state.RevisionOf(blocked.Rollout.Revision)) {
-		t.Errorf("the loss begins after %v, want a revision before the block at %v", lost.After,
-			blocked.Rollout.Revision)
+		t.Errorf("lost commits begin after revision %v, want a revision before the block at %v",
+			lost.After, blocked.Rollout.Revision)
 	}
 }
 

@@ -85,10 +85,10 @@ func (c *cluster) interrupt(args []string) error {
 	refused := err != nil && !in.cancelled
 	switch {
 	case fault.Is(err, fault.Internal), refused && fault.Is(err, fault.Unavailable):
-		c.t.Fatalf("liveness: the change fails although the mesh has a quorum: %v", err)
+		c.t.Fatalf("liveness: the change failed although the mesh has a quorum: %v", err)
 	case refused:
 		if got := tr.observe(); got != before {
-			c.t.Fatalf("atomicity: the change was refused (%v), but %q has become %q", err, before, got)
+			c.t.Fatalf("atomicity: the change was refused (%v), but the state changed from %q to %q", err, before, got)
 		}
 	default:
 		in.awaitOutcome(before)
@@ -279,6 +279,6 @@ func (in *interruption) completes(w *iapmeshv1.Warning) bool {
 // repeat sends the change again, as an administrator who follows a warning would.
 func (in *interruption) repeat() {
 	if err := in.callAs(in.t.Context(), in.node, in.send); err != nil {
-		in.t.Fatalf("atomicity: the warning's command %q fails: %v", in.command, err)
+		in.t.Fatalf("atomicity: the command %q that the warning suggests failed: %v", in.command, err)
 	}
 }

@@ -74,7 +74,7 @@ func (c *cluster) checkSafetyWithin(credentials []*credential, timeout time.Dura
 	for _, p := range c.run(probes, timeout) {
 		if p.err == nil {
 			r := p.credential.revokedAt(p.machine.nodeName())
-			c.t.Fatalf("safety: %s works after step %d (%s)", p, r.createdAt, r.step)
+			c.t.Fatalf("safety: %s is still accepted after its revocation in step %d (%s)", p, r.createdAt, r.step)
 		}
 	}
 }

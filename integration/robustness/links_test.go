@@ -59,7 +59,7 @@ func (c *cluster) cutLink(args []string) error {
 		return nil
 	})
 	if err != nil {
-		c.t.Fatalf("safety: after %s with one cut link: %v", revocationDeadline, err)
+		c.t.Fatalf("safety: the revocation is not enforced within %s with one link cut: %v", revocationDeadline, err)
 	}
 
 	// A proxy that refuses everyone would pass the first check.
@@ -68,7 +68,7 @@ func (c *cluster) cutLink(args []string) error {
 	}
 	for _, m := range c.servingProxies() {
 		if victim.session.try(c.t.Context(), m) == nil {
-			c.t.Fatalf("safety: revoked %s works again at %s", victim.session, m.nodeName())
+			c.t.Fatalf("safety: revoked %s is accepted again at %s, want it refused", victim.session, m.nodeName())
 		}
 	}
 

@@ -61,7 +61,8 @@ func TestOnlyFailedRunsKeepLogs(t *testing.T) {
 	kept, err := filepath.Glob(filepath.Join(parent, "*"))
 	must.Do(t, err)
 	if len(kept) != 1 || !strings.Contains(failed.report(), kept[0]) {
-		t.Fatalf("kept %q, want only the first run:\n%s\nsecond run:\n%s", kept, failed.report(), passed.report())
+		t.Fatalf("kept log directories = %q, want only the directory of the failed run:\n%s\nsecond run:\n%s",
+			kept, failed.report(), passed.report())
 	}
 
 	for file, wanted := range map[string][]string{

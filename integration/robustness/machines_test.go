@@ -78,7 +78,7 @@ func (c *cluster) supervise() {
 		case node.StartsAnew(err):
 			m.Start()
 		case m.mustServe():
-			c.t.Fatalf("liveness: %s exited: %v", m.nodeName(), err)
+			c.t.Fatalf("liveness: %s exited although it must serve: %v", m.nodeName(), err)
 		default:
 			m.up = false
 		}
@@ -94,7 +94,7 @@ func (c *cluster) stop() {
 
 		err := m.TryStop()
 		if err != nil && m.mustServe() && !errors.Is(err, context.Canceled) {
-			c.t.Errorf("liveness: %s exited: %v", m.nodeName(), err)
+			c.t.Errorf("liveness: %s exited although it must serve: %v", m.nodeName(), err)
 		}
 	}
 }

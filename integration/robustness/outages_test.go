@@ -194,7 +194,7 @@ func TestFixedSeedsHaveEveryOutage(t *testing.T) {
 
 	for _, name := range []string{"cut-link", "reboot", "recover"} {
 		if !found[name] {
-			t.Errorf("no fixed seed has the step %s", name)
+			t.Errorf("no fixed seed generates a %s step, want at least one", name)
 		}
 	}
 }

@@ -63,7 +63,7 @@ func (c *cluster) reboot(args []string) error {
 			c.t.Fatalf("safety: %s is ready after a reboot, but %v", m.nodeName(), stale)
 		}
 		if late != nil && m.isControl() && m.etcd == nil {
-			c.t.Fatalf("liveness: %s after a reboot: %v", catchUpDeadline, late)
+			c.t.Fatalf("liveness: the control node is not ready within %s after a reboot: %v", catchUpDeadline, late)
 		}
 	}
 

@@ -104,7 +104,7 @@ func playSeed(t *testing.T, seed uint64) {
 func TestReplay(t *testing.T) {
 	t.Parallel()
 	if *sequenceFlag == "" {
-		t.Skip("it needs -sequence")
+		t.Skip("pass -sequence to replay a sequence")
 	}
 
 	got := playAndKeepLogs(t, parseSequence(t, *sequenceFlag), *logsFlag, "replay")

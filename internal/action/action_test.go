@@ -25,7 +25,7 @@ func TestEveryActionHasARow(t *testing.T) {
 	}
 
 	if none := action.Action(0).Row(); none.Effect != action.Grants {
-		t.Errorf("what has no row has the effect %d, want the strictest", none.Effect)
+		t.Errorf("effect of an action without a row = %d, want Grants, the strictest effect", none.Effect)
 	}
 }
 
@@ -81,7 +81,7 @@ func TestNothingGoesAroundAct(t *testing.T) {
 	t.Parallel()
 	slip := "package p; func f() { s.Update(ctx, what, decide); s.Record(ctx, kind, by, nil); s.Store.Commit(t.Ctx, c) }"
 	if found := findWaysAround(t, "slip.go", []byte(slip)); len(found) != 3 {
-		t.Fatalf("of three slips, these are found: %q", found)
+		t.Fatalf("bypass calls found in the sample = %q, want 3", found)
 	}
 
 	node := os.DirFS("../../node")

@@ -33,7 +33,7 @@ func TestWrite(t *testing.T) {
 		t.Errorf("Write into a missing directory: %v, want fs.ErrNotExist", err)
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) != 1 {
-		t.Errorf("the directory holds %v (%v), want the file alone", left, err)
+		t.Errorf("directory entries = %v (error: %v), want only the written file", left, err)
 	}
 }
 
@@ -47,12 +47,12 @@ func TestTemporaryFileIsRecognized(t *testing.T) {
 	defer f.Discard()
 
 	if name := filepath.Base(f.Name()); !atomicfile.Temporary(name, path) {
-		t.Errorf("%s is not recognized", name)
+		t.Errorf("Temporary(%s) = false, want true for a file from Create", name)
 	}
 
 	for _, name := range []string{"seal.json", ".seal.json-", ".seal.json-1x", ".seal.json.next-1"} {
 		if atomicfile.Temporary(name, path) {
-			t.Errorf("%s would be removed", name)
+			t.Errorf("Temporary(%s) = true, want false, or the file would be removed", name)
 		}
 	}
 }
@@ -66,7 +66,7 @@ func TestLock(t *testing.T) {
 	}
 
 	if _, err := atomicfile.LockShared(os.Open(dir)); !fault.Is(err, fault.Conflict) {
-		t.Errorf("a second lock: %v, want Conflict", err)
+		t.Errorf("LockShared while an exclusive lock is held: got error %v, want Conflict", err)
 	}
 
 	if err := unlock(); err != nil {
@@ -74,7 +74,7 @@ func TestLock(t *testing.T) {
 	}
 	for range 2 {
 		if _, err := atomicfile.LockShared(os.Open(dir)); err != nil {
-			t.Errorf("readers beside each other: %v", err)
+			t.Errorf("LockShared without an exclusive lock: got error %v, want shared locks to coexist", err)
 		}
 	}
 

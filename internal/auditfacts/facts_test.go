@@ -160,12 +160,12 @@ func TestFactsOfEveryKind(t *testing.T) {
 		derives := got.Subject != record.Actor.Subject || got.Decision != record.Decision ||
 			got.CallerKey != "" && got.CallerKey != got.MintingKey || got.Lacks == auditfacts.LacksActor
 		if derives && auditfacts.IsLiteral(record.AppendJSON(nil)) {
-			t.Errorf("%s: has derived facts, but a search would not decode it", name)
+			t.Errorf("%s: IsLiteral = true, want false: the record has derived facts, so a search must decode it", name)
 		}
 	}
 
 	if len(missing) > 0 {
-		t.Errorf("kinds without a case: %v", missing)
+		t.Errorf("record kinds without a case in storedRecords = %v, want none", missing)
 	}
 }
 
@@ -180,7 +180,7 @@ func TestActionsThatAreNotChanges(t *testing.T) {
 		record := audit.Record{Kind: row.Kind, Actor: audit.Actor{Subject: "admin/ana"},
 			Detail: map[string]string{"action": row.Name}}
 		if got := auditfacts.Of(&record).Change; got == slices.Contains(want, a) {
-			t.Errorf("%s: Change = %t", row.Name, got)
+			t.Errorf("action %s: Change = %t, want the opposite", row.Name, got)
 		}
 	}
 }
@@ -193,10 +193,10 @@ func TestAddCaller(t *testing.T) {
 	auditfacts.AddCaller(&record, fmt.Errorf("verify: %w", refusal))
 
 	if got := auditfacts.Of(&record); got.Subject != "service/ci" || got.CallerKey != "k" {
-		t.Errorf("facts = %+v", got)
+		t.Errorf("facts = %+v, want Subject service/ci and CallerKey k", got)
 	}
 	if record.Privileged() {
-		t.Error("the holder of a refused token can use the room that a spool reserves")
+		t.Error("Privileged = true, want false: a refused token must not use the spool's reserved space")
 	}
 }
 
@@ -205,6 +205,6 @@ func TestFactsOfARequestDoNotAllocate(t *testing.T) { //nolint:paralleltest // i
 	record.SourceIP = "192.0.2.7"
 
 	if n := testing.AllocsPerRun(100, func() { auditfacts.Of(&record) }); n != 0 {
-		t.Errorf("%v allocations, want 0", n)
+		t.Errorf("Of made %v allocations, want 0", n)
 	}
 }

@@ -49,7 +49,7 @@ func TestEachRecordCountsOnce(t *testing.T) {
 		}
 		if k := auditread.TotalActivity(answers)["k"]; k.SignIns != 10 || len(k.Decisions) != 1 ||
 			k.Decisions[0].Records != 10 {
-			t.Errorf("%s: %v, want 10 of each", name, k)
+			t.Errorf("%s: key activity = %v, want 10 sign-ins and 10 decisions on one route", name, k)
 		}
 	}
 }
@@ -61,6 +61,6 @@ func TestAddActivitySumsUsesOfTheKey(t *testing.T) {
 	auditread.AddActivity(total, &iapmeshv1.KeyActivity{Joins: 10, JoinsRefused: 20, CallsRefused: 30})
 
 	if total.Joins != 11 || total.JoinsRefused != 22 || total.CallsRefused != 33 {
-		t.Errorf("total = %v", total)
+		t.Errorf("total = %v, want 11 joins, 22 refused joins and 33 refused calls", total)
 	}
 }

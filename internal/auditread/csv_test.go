@@ -36,7 +36,7 @@ func TestARecordIsOneRowOfCSV(t *testing.T) {
 		`"/a,""b""=-1",,200,3.25,,64,,billing#0,,,4f1c,,n1,eu-west,n1/r/7,,,,,` +
 		"decision,succeeded,,,,\n"
 	if got != want {
-		t.Errorf("got  %swant %s", got, want)
+		t.Errorf("CSV row:\ngot  %swant %s", got, want)
 	}
 }
 
@@ -53,7 +53,7 @@ func TestCSVHasGatewayColumns(t *testing.T) {
 		",,deploy,web-1":      login.With("server", "web-1"),
 	} {
 		if got := csvRowOf(t, "id", &r); !strings.Contains(got, ",id,"+want+",") {
-			t.Errorf("got %q, want %q after the ID", got, want)
+			t.Errorf("CSV row = %q, want %q after the ID", got, want)
 		}
 	}
 }
@@ -65,7 +65,7 @@ func TestCSVHasTheFactsOfAJoin(t *testing.T) {
 
 	const start = ",join,deny,key/k1,,,,,,10.0.0.7,,,,,revoked,"
 	if !strings.Contains(got, start) || !strings.HasSuffix(got, ",join,refused,,k1,,1\n") {
-		t.Errorf("got %q", got)
+		t.Errorf("CSV row of a refused join = %q, want its decision, key, source, reason and refusal count", got)
 	}
 }
 
@@ -84,7 +84,7 @@ func TestAFormulaGetsAnApostrophe(t *testing.T) {
 	for text, want := range hostileTexts() {
 		row, err := csv.NewReader(strings.NewReader(csvRowOf(t, text, &audit.Record{}))).Read()
 		if err != nil || row[22] != want {
-			t.Errorf("%q became %q, want %q: %v", text, row, want, err)
+			t.Errorf("CSV row for the ID %q = %q, want the ID cell %q (error: %v)", text, row, want, err)
 		}
 	}
 }
@@ -113,13 +113,13 @@ func FuzzNoCellIsAFormula(f *testing.F) {
 
 		rows, err := csv.NewReader(strings.NewReader(all)).ReadAll()
 		if err != nil || len(rows) != 3 || strings.Count(all, "\n") != 3 {
-			t.Fatalf("%v: %q", err, all)
+			t.Fatalf("reading the CSV: error %v, want 3 valid rows on 3 lines: %q", err, all)
 		}
 
 		otherwise := strings.FieldsFunc(all, func(r rune) bool { return strings.ContainsRune(";\t\r\n", r) })
 		for _, cell := range slices.Concat(rows[1], rows[2], otherwise) {
 			if formula.MatchString(cell) {
-				t.Errorf("the cell %q is a formula", cell)
+				t.Errorf("cell %q would be evaluated as a formula, want it escaped", cell)
 			}
 		}
 	})
@@ -132,6 +132,6 @@ func TestCommandRowHasAccountAndServer(t *testing.T) {
 
 	row := csvRowOf(t, "", command)
 	if !strings.Contains(row, ",command,id,deploy,web-5,") {
-		t.Errorf("the row is %q", row)
+		t.Errorf("CSV row = %q, want the columns command,id,deploy,web-5", row)
 	}
 }

@@ -48,7 +48,8 @@ func TestIgnoredFilterIsAnError(t *testing.T) {
 		})
 
 		if delivered != supported || (err == nil) != supported {
-			t.Errorf("%v: delivered=%t, error %v", req, delivered, err)
+			t.Errorf("Query(%v): record delivered = %t, error = %v; want a record and no error only if the filter is supported (supported = %v)",
+				req, delivered, err, supported)
 		}
 	}
 }
@@ -65,7 +66,7 @@ func TestFilterWarnings(t *testing.T) {
 	} {
 		got := strings.Join(auditread.FilterWarnings(req, features), " ")
 		if !strings.HasPrefix(got, want) || want == "" && got != "" {
-			t.Errorf("%v: got %q, want %q", req, got, want)
+			t.Errorf("FilterWarnings(%v) = %q, want the prefix %q (empty means no warning)", req, got, want)
 		}
 	}
 }

@@ -19,11 +19,11 @@ func TestLastUseOf(t *testing.T) {
 		auditread.NotUsedSince:  {},
 	} {
 		if got := auditread.LastUseOf(resp, a); got != want {
-			t.Errorf("%v: got %d, want %d", a, got, want)
+			t.Errorf("LastUseOf(%v) = %d, want %d", a, got, want)
 		}
 	}
 
 	if got := auditread.LastUseOf(&iapmeshv1.ListAccessResponse{}, &iapmeshv1.Access{}); got != auditread.UseUnknown {
-		t.Errorf("without a log: got %d", got)
+		t.Errorf("LastUseOf without an audit log = %d, want UseUnknown", got)
 	}
 }

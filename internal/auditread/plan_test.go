@@ -90,7 +90,7 @@ func plan(t *testing.T, p *auditread.Planner, req *query) *auditread.Plan {
 	t.Helper()
 	got, err := p.Plan(t.Context(), req)
 	if err != nil {
-		t.Fatalf("%v: %v", req, err)
+		t.Fatalf("Plan(%v): %v", req, err)
 	}
 	return got
 }
@@ -99,7 +99,7 @@ func plan(t *testing.T, p *auditread.Planner, req *query) *auditread.Plan {
 func checkMessages(t *testing.T, req *query, messages []string, want string) {
 	t.Helper()
 	if got := strings.Join(messages, "\n"); !strings.Contains(got, want) || want == "" && got != "" {
-		t.Errorf("%v: got %q, want %q", req, got, want)
+		t.Errorf("messages for query %v = %q, want them to contain %q (empty means none)", req, got, want)
 	}
 }
 
@@ -127,13 +127,13 @@ func TestKeyNameCoversEveryKey(t *testing.T) {
 		ids := slices.Concat([]string{got.Request.ProvisioningKey}, got.Request.ProvisioningKeys,
 			got.Request.TextKeys)
 		if strings.Join(ids, " ") != want || got.Request.Text != req.Text {
-			t.Errorf("%v: got %v, want the keys %q", req, got.Request, want)
+			t.Errorf("Plan(%v): planned request = %v, want the keys %q and unchanged text", req, got.Request, want)
 		}
 		checkMessages(t, req, got.Gaps, "")
 	}
 
 	if _, err := planner.Plan(t.Context(), &query{ProvisioningKey: "typo"}); !fault.Is(err, fault.NotFound) {
-		t.Errorf("an unknown key: %v", err)
+		t.Errorf("Plan with an unknown key: got error %v, want NotFound", err)
 	}
 }
 
@@ -146,7 +146,7 @@ func TestFailedLookupIsReportedAndNotRepeated(t *testing.T) {
 	checkMessages(t, req, got.Gaps, "no longer in the keyring")
 	checkMessages(t, req, got.Unknown, "")
 	if log.queries != 1 {
-		t.Errorf("the aggregator was asked %d times", log.queries)
+		t.Errorf("queries to the unavailable aggregator = %d, want 1", log.queries)
 	}
 }
 
@@ -189,7 +189,7 @@ func TestOldAggregatorIsReported(t *testing.T) {
 	}
 
 	if got := plan(t, planner, &query{Kind: "change"}).Request.Kind; got != "admin" {
-		t.Errorf("an old aggregator is asked for the kind %q", got)
+		t.Errorf("kind requested from an old aggregator = %q, want \"admin\"", got)
 	}
 }
 

@@ -24,7 +24,7 @@ func TestAskAllAsksAtOnceAndKeepsTheOrder(t *testing.T) {
 	})
 
 	if !slices.Equal(answers, []int{1, 0, 3}) || errs[1] == nil || errors.Join(errs[0], errs[2]) != nil {
-		t.Errorf("answers %v, errors %v", answers, errs)
+		t.Errorf("AskAll = %v with errors %v, want [1 0 3] and an error only for the second input", answers, errs)
 	}
 }
 
@@ -34,7 +34,7 @@ func TestMergeSortsAndDropsCopies(t *testing.T) {
 	got := auditread.Merge([]string{"c", "a", "b", "c", "a"},
 		func(id string) time.Time { return time.Unix(second[id], 0) }, func(id string) string { return id })
 	if want := []string{"b", "a", "c"}; !slices.Equal(got, want) {
-		t.Errorf("got %v, want %v", got, want)
+		t.Errorf("Merge = %v, want %v", got, want)
 	}
 }
 
@@ -74,6 +74,6 @@ func TestARecordThatTwoLeadersHaveWrittenIsShownOnce(t *testing.T) {
 	}
 
 	if want := []string{"0", "2", "3"}; !slices.Equal(shown, want) {
-		t.Errorf("shown: %v, want %v", shown, want)
+		t.Errorf("IDs of the shown records = %v, want %v", shown, want)
 	}
 }

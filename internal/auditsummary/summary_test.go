@@ -69,7 +69,7 @@ func TestEveryKindActionAndEventHasASentence(t *testing.T) {
 
 	events := auditnames.Events("../..")
 	if len(events) == 0 {
-		t.Fatal("no event was found in the product")
+		t.Fatal("found no event names in the source, want at least one")
 	}
 	for _, name := range events {
 		records = append(records, event(name))
@@ -81,11 +81,11 @@ func TestEveryKindActionAndEventHasASentence(t *testing.T) {
 
 		for _, fallback := range []string{"Recorded the action", "Recorded the event", "A record of an unknown"} {
 			if strings.HasPrefix(got, fallback) {
-				t.Errorf("%s has no sentence: %q", name, got)
+				t.Errorf("summary of %s = %q, want a specific sentence instead of the fallback", name, got)
 			}
 		}
 		if got == "" || strings.Join(strings.Fields(got), " ") != got || unicode.IsLower(rune(got[0])) {
-			t.Errorf("%s without details is %q, want a whole sentence", name, got)
+			t.Errorf("summary of %s without details = %q, want a whole sentence", name, got)
 		}
 	}
 }
@@ -102,7 +102,7 @@ func TestRefusedOrFailedActionIsAnAttempt(t *testing.T) {
 
 		for _, attempt := range []audit.Record{denied, failed} {
 			if got := auditsummary.Of(&attempt, testNames()); !strings.HasPrefix(got, "Tried ") {
-				t.Errorf("%+v is %q, want an attempt", attempt, got)
+				t.Errorf("summary of %+v = %q, want the prefix \"Tried \"", attempt, got)
 			}
 		}
 	}
@@ -193,7 +193,7 @@ func TestSentences(t *testing.T) {
 
 	for _, test := range tests {
 		if got := auditsummary.Of(&test.record, testNames()); got != test.want {
-			t.Errorf("got  %q\nwant %q", got, test.want)
+			t.Errorf("summary:\ngot  %q\nwant %q", got, test.want)
 		}
 	}
 }

@@ -66,13 +66,14 @@ func TestEveryActOfControlIsUnderstood(t *testing.T) {
 	for _, act := range acts {
 		meaning, known := meanings[act.Name]
 		if !known {
-			t.Errorf("act %q: say in meanings what it means to the audit log, and teach auditlog.go if it refuses",
+			t.Errorf("action %q is missing from denialEffects: add it, and handle it in auditlog.go if it adds a denial",
 				act.Name)
 			continue
 		}
 		if meaning != neither && !slices.Contains([]audit.Kind{audit.KindRevocation, audit.KindAdmin,
 			audit.KindRotation}, act.Kind) {
-			t.Errorf("act %q is recorded as %s, which Remembered does not ask for", act.Name, act.Kind)
+			t.Errorf("action %q is recorded with the kind %s, which Remembered does not query; want revocation, admin or rotation",
+				act.Name, act.Kind)
 		}
 
 		record := audit.Record{Time: time.Unix(1, 0), Detail: map[string]string{
@@ -81,13 +82,13 @@ func TestEveryActOfControlIsUnderstood(t *testing.T) {
 		}}
 		if got := len(backup.FromRecords([]audit.Record{record},
 			backup.Writers{"": true})) > 0; got != (meaning == refuses) {
-			t.Errorf("act %q: remembered as a denial: %t, want %t", act.Name, got, meaning == refuses)
+			t.Errorf("action %q: FromRecords returns a denial = %t, want %t", act.Name, got, meaning == refuses)
 		}
 	}
 
 	for name := range meanings {
 		if !slices.ContainsFunc(acts, func(a action.Row) bool { return a.Name == name }) {
-			t.Errorf("act %q: nothing records it any more", name)
+			t.Errorf("denialEffects lists %q, which is not an action: remove it", name)
 		}
 	}
 }

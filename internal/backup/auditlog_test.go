@@ -153,13 +153,14 @@ func TestWhatTheTrailRemembers(t *testing.T) {
 			var got []brief
 			for _, d := range backup.FromRecords(tc.records, backup.Writers{"n-control": true}) {
 				if d.Source != keyring.FromAuditLog || d.By != "admin/ana" || d.At.IsZero() {
-					t.Errorf("%s %s: source %s, by %s, at %s", d.Kind, d.Value, d.Source, d.By, d.At)
+					t.Errorf("denial of %s %s has source %s, author %s and time %s; want the audit log, admin/ana and a non-zero time",
+						d.Kind, d.Value, d.Source, d.By, d.At)
 				}
 				got = append(got, brief{d.Kind, d.Value, d.State, d.Block})
 			}
 
 			if diff := cmp.Diff(tc.want, got); diff != "" {
-				t.Errorf("-want +got:\n%s", diff)
+				t.Errorf("denials (-want +got):\n%s", diff)
 			}
 		})
 	}
@@ -189,7 +190,7 @@ func TestAControlNodeThatWasPutOutTakesNothingBack(t *testing.T) {
 	}
 	if diff := cmp.Diff([]string{"key k-1", "node n-taken", "user dev/eve", "user dev/mallory"},
 		got); diff != "" {
-		t.Errorf("-want +got:\n%s", diff)
+		t.Errorf("denials (-want +got):\n%s", diff)
 	}
 }
 
@@ -220,6 +221,6 @@ func TestOnlyControlNodesAreBelievedOfRevocations(t *testing.T) {
 		got = append(got, string(d.Kind)+" "+d.Value)
 	}
 	if diff := cmp.Diff([]string{"key k-1", "key k-2", "node n-1", "user dev/eve"}, got); diff != "" {
-		t.Errorf("-want +got:\n%s", diff)
+		t.Errorf("denials (-want +got):\n%s", diff)
 	}
 }

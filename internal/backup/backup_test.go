@@ -51,10 +51,11 @@ func TestADryRunSendsNoKey(t *testing.T) {
 		if begin.Statement.DryRun != dry || (len(begin.OpeningKey) == 0) != dry ||
 			(len(begin.Header.RecipientGroups) == 0) != dry ||
 			strings.Contains(strings.Join(keys, " "), "secret/") == dry {
-			t.Errorf("dry run %t: sent %v and records %v", dry, begin, keys)
+			t.Errorf("dry run %t: sent %v and the records %v; want the opening key, recipient groups and secrets sent only in a real run",
+				dry, begin, keys)
 		}
 		if n := s.parts[len(s.parts)-1].GetEnd().GetTrailer().GetCount(); int(n) != len(keys) {
-			t.Errorf("dry run %t: the trailer counts %d of %d records", dry, n, len(keys))
+			t.Errorf("dry run %t: record count in the trailer = %d, want %d", dry, n, len(keys))
 		}
 	}
 }

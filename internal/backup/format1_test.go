@@ -13,6 +13,6 @@ func TestANodeThatLeftUnder01StaysOut(t *testing.T) {
 	got := backup.FromRecords([]audit.Record{{Node: "n-1", Kind: audit.KindAdmin,
 		Detail: map[string]string{"action": "node.depart", "node": "n-2"}}}, backup.Writers{"n-1": true})
 	if len(got) != 1 || got[0].Value != "n-2" || got[0].State != string(keyring.NodeLeft) {
-		t.Errorf("denials: %+v", got)
+		t.Errorf("denials = %+v, want one for n-2 with the state left", got)
 	}
 }

@@ -30,7 +30,7 @@ func TestRecordsAreReplayedByRevision(t *testing.T) {
 			record("a", 2, "1.6", "key.suspend", "suspended"), record("a", 3, "1.7", "key.resume", "retiring")}, 1},
 	} {
 		if got := backup.FromRecords(tc.records, backup.Writers{"a": true, "b": true}); len(got) != tc.denials {
-			t.Errorf("%s: %+v, want %d denials", name, got, tc.denials)
+			t.Errorf("%s: denials = %+v, want %d", name, got, tc.denials)
 		}
 	}
 }
@@ -52,7 +52,7 @@ func TestRecordsAreSelectedByRevision(t *testing.T) {
 		log := backup.AuditLog{Since: now.Add(tc.snapshot), Revision: revision.Revision{Epoch: 1, Index: 40}}
 		record := audit.Record{Time: now.Add(tc.record), Detail: map[string]string{"revision": tc.revision}}
 		if got := log.Selects(record); got != tc.want {
-			t.Errorf("%s: selected is %t", name, got)
+			t.Errorf("%s: Selects = %t, want %v", name, got, tc.want)
 		}
 	}
 }

@@ -73,7 +73,7 @@ func TestJumpsWaitForRunningTime(t *testing.T) {
 		r := m.Read()
 		if r.Jump() != tc.jump || r.Left != tc.left || !r.Confirmed.Equal(r.Now.Add(-max(tc.jump, 0))) ||
 			!r.Latest.Equal(r.Now.Add(-min(tc.jump, 0))) {
-			t.Errorf("%s: %+v, want a jump of %s with %s left", name, r, tc.jump, tc.left)
+			t.Errorf("%s: reading = %+v, want a jump of %s with %s left", name, r, tc.jump, tc.left)
 		}
 	}
 }
@@ -89,7 +89,7 @@ func TestAMachineThatRunsAnHourADayKeepsUp(t *testing.T) {
 			m.run(time.Hour)
 		}
 		if got, want := m.Read().Jump(), 5*23*time.Hour; got != want {
-			t.Errorf("it %s: the confirmed time is %s behind, want the last five nights", name, got)
+			t.Errorf("machine that %s at night: confirmed time is %s behind, want %v (the last five nights)", name, got, want)
 		}
 	}
 }
@@ -104,17 +104,17 @@ func TestManyJumpsAreMergedAndConfirmedLate(t *testing.T) {
 
 	m.restart(0)
 	if info, err := os.Stat(m.file); err != nil || info.Size() > 16<<10 {
-		t.Errorf("the file: %v, %v", info, err)
+		t.Errorf("Stat of the clock file = %v, %v; want a file of at most 16 KiB", info, err)
 	}
 
 	m.run(clock.Hold - 2*time.Second)
 	if m.Read().Jump() == 0 {
-		t.Error("the last jump is confirmed early")
+		t.Error("Jump = 0 one second before the hold time ends, want the last jump still unconfirmed")
 	}
 
 	m.run(time.Second)
 	if jump := m.Read().Jump(); jump != 0 {
-		t.Errorf("%s are not confirmed", jump)
+		t.Errorf("unconfirmed jump after the hold time = %s, want 0", jump)
 	}
 }
 
@@ -125,19 +125,20 @@ func TestOnlyTimesOfARetractedJumpAreMisdated(t *testing.T) {
 
 	m.jump(-day)
 	if r := m.Read(); r.Retracted() || r.Misdated(right) {
-		t.Error("a clock that was set back takes the right time for wrong")
+		t.Error("after a backward jump, Retracted or Misdated(correct time) = true, want both false")
 	}
 
 	m.jump(2 * day)
 	wrong := m.Read().Now
 	m.restart(-day)
 	if r := m.Read(); !r.Retracted() || !r.Misdated(wrong) || r.Misdated(right) || r.Misdated(wrong.Add(day)) {
-		t.Errorf("after the jump: %+v", r)
+		t.Errorf("reading after the forward jump was undone = %+v, want it retracted, and only the time read during the jump misdated",
+			r)
 	}
 
 	m.run(day)
 	if m.Read().Retracted() {
-		t.Error("the time of the jump has come, and still counts as wrong")
+		t.Error("Retracted = true after real time has caught up with the jump, want false")
 	}
 }
 
@@ -150,7 +151,8 @@ func TestAClockWithoutItsFileBeginsAtTheGivenTime(t *testing.T) {
 		}
 		err := m.Load(m.file, m.wall.Now().Add(-day))
 		if (err == nil) != (content == "") || m.Read().Jump() != day {
-			t.Errorf("%q: a jump of %s, %v", content, m.Read().Jump(), err)
+			t.Errorf("Load with file content %q: jump = %s, error = %v; want a jump of one day, and an error only for an invalid file",
+				content, m.Read().Jump(), err)
 		}
 	}
 }
@@ -160,7 +162,7 @@ func TestElapsedCountsSleepAndIgnoresAJumpBack(t *testing.T) {
 	from := time.Now()
 	for jump, want := range map[time.Duration]time.Duration{day: day + time.Second, -day: time.Second} {
 		if got := clock.Elapsed(from, clocktest.Jump(from.Add(time.Second), jump)); got != want {
-			t.Errorf("a jump of %s: %s, want %s", jump, got, want)
+			t.Errorf("Elapsed across a jump of %s = %s, want %s", jump, got, want)
 		}
 	}
 }

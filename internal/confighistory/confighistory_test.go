@@ -28,11 +28,11 @@ func TestLeaderWithoutTheServiceIsReportedAsOutdated(t *testing.T) {
 
 	_, err := confighistory.List(leader, t.Context(), &iapmeshv1.ListConfigChangesRequest{}, patient)
 	if !errors.Is(err, confighistory.ErrUnsupported) {
-		t.Errorf("List: %v", err)
+		t.Errorf("List: got error %v, want ErrUnsupported", err)
 	}
 
 	_, err = confighistory.Get(leader, t.Context(), &iapmeshv1.GetConfigChangeRequest{}, patient)
 	if !errors.Is(err, confighistory.ErrUnsupported) {
-		t.Errorf("Get: %v", err)
+		t.Errorf("Get: got error %v, want ErrUnsupported", err)
 	}
 }

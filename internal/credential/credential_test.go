@@ -48,13 +48,14 @@ func TestCredentialsOfSystemd(t *testing.T) {
 		got, err := tc.c.Read()
 		if tc.private && (err != nil || got != "s3cret") ||
 			!tc.private && (err == nil || !strings.Contains(err.Error(), "other users can read it")) {
-			t.Errorf("%s: %q, %v", name, got, err)
+			t.Errorf("%s: Read = %q, %v; want the secret if the file is private (private = %v), and otherwise an error that other users can read it",
+				name, got, err, tc.private)
 		}
 	}
 
 	t.Setenv("CREDENTIALS_DIRECTORY", "")
 	t.Chdir(systemd)
 	if _, err := (credential.Credential{File: "acl"}).Read(); err == nil {
-		t.Error("without systemd, a file that its group can read was accepted")
+		t.Error("Read of a group-readable file without systemd succeeded, want an error")
 	}
 }

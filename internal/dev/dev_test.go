@@ -71,12 +71,12 @@ func TestClientFindsLocalhostNames(t *testing.T) {
 		if test.want == "" {
 			if err == nil {
 				answer.Body.Close()
-				t.Errorf("%s: reached", test.name)
+				t.Errorf("%s: the request succeeded, want an error", test.name)
 			}
 			continue
 		}
 		if err != nil {
-			t.Errorf("%s: %v", test.name, err)
+			t.Errorf("%s: Get: %v", test.name, err)
 			continue
 		}
 
@@ -84,7 +84,7 @@ func TestClientFindsLocalhostNames(t *testing.T) {
 		answer.Body.Close()
 		client.CloseIdleConnections()
 		if want := fmt.Sprintf(test.want, ports[0]); err != nil || string(body) != want {
-			t.Errorf("%s: %q, error %v, want %q", test.name, body, err, want)
+			t.Errorf("%s: body = %q (error: %v), want %q", test.name, body, err, want)
 		}
 	}
 }
@@ -144,7 +144,7 @@ func TestCookiesFollowABrowsersRules(t *testing.T) {
 		jar := dev.NewJar()
 		jar.SetCookies(parse(test.set), []*http.Cookie{&test.cookie})
 		if got := len(jar.Cookies(parse(test.get))) == 1; got != test.kept {
-			t.Errorf("%s: sent %v, want %v", test.name, got, test.kept)
+			t.Errorf("%s: cookie sent = %v, want %v", test.name, got, test.kept)
 		}
 	}
 }
@@ -167,15 +167,16 @@ func TestBrowserKeepsItsCookieOnEveryPort(t *testing.T) {
 		}
 		body, err := io.ReadAll(page.Body)
 		if err != nil || (string(body) == "mine") != (i > 0) {
-			t.Errorf("visit %d: %q, error %v", i, body, err)
+			t.Errorf("visit %d: body = %q (error: %v), want the cookie value \"mine\" on every visit but the first",
+				i, body, err)
 		}
 	}
 
 	if c, ok := browser.Cookie("https://echo.localhost:1/", "__Host-s"); !ok || c.Value != "mine" {
-		t.Errorf("cookie %v", c)
+		t.Errorf("Cookie for another port of the host = %v, want the value \"mine\"", c)
 	}
 	if _, ok := browser.Cookie("https://auth.localhost:1/", "__Host-s"); ok {
-		t.Error("another host has the cookie too")
+		t.Error("auth.localhost has the cookie of echo.localhost, want it limited to one host")
 	}
 	browser.Client.CloseIdleConnections()
 }
@@ -207,7 +208,7 @@ func TestBrowserBehavesAsOne(t *testing.T) {
 
 	_, err := browser.Get(t.Context(), origin+"/loop")
 	if !fault.Is(err, fault.Conflict) || strings.Contains(err.Error(), "secret") {
-		t.Errorf("a loop of redirects: %v", err)
+		t.Errorf("Get of a redirect loop: got error %v, want Conflict without the query's secret", err)
 	}
 
 	page, err := browser.Get(t.Context(), origin+"/form")
@@ -216,7 +217,7 @@ func TestBrowserBehavesAsOne(t *testing.T) {
 	}
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 || forms[0].Alert != "Mind the gap" || !forms[0].Password {
-		t.Fatalf("forms %+v, error %v", forms, err)
+		t.Fatalf("Forms = %+v, %v; want one password form with the alert \"Mind the gap\"", forms, err)
 	}
 
 	page, err = browser.SignIn(t.Context(), origin+"/form", "ana", "p w")
@@ -226,11 +227,12 @@ func TestBrowserBehavesAsOne(t *testing.T) {
 	want := url.Values{"t": {"a&b"}, "username": {"ana"}, "password": {"p w"}, "origin": {origin},
 		"site": {"same-origin"}, "x": {"1"}}
 	if got := page.Request.URL.Query(); page.Request.URL.Path != "/end" || got.Encode() != want.Encode() {
-		t.Errorf("arrived at %s, want %s", page.Request.URL, want.Encode())
+		t.Errorf("URL after submitting the form = %s, want /end with the query %s", page.Request.URL, want.Encode())
 	}
 
 	body, err := io.ReadAll(page.Body)
 	if err != nil || string(body) != "||cross-site|GET" {
-		t.Errorf("after the redirect the other host saw %q, error %v", body, err)
+		t.Errorf("Origin, Referer, Sec-Fetch-Site and method after the cross-site redirect = %q (error: %v), want \"||cross-site|GET\"",
+			body, err)
 	}
 }

@@ -34,7 +34,7 @@ func TestUsedByMatchesAccountOrAddress(t *testing.T) {
 
 	for user, want := range map[string]bool{"okta/1": true, "Ana@example.com": true, "okta/2": false} {
 		if got := slices.Contains(x.UsedBy(user), x.Find("laptops/A")); got != want {
-			t.Errorf("UsedBy(%s) = %t", user, got)
+			t.Errorf("UsedBy(%s) contains the device = %t, want %v", user, got, want)
 		}
 	}
 }
@@ -51,7 +51,7 @@ func TestSharedDeviceListsEachUserOnce(t *testing.T) {
 
 	d := x.Find("laptops/KIOSK")
 	if !slices.Equal(d.Users, []string{"ana@example.com", "okta/2"}) || d.Sessions != 6 {
-		t.Errorf("got %+v", d)
+		t.Errorf("device = %+v, want the users ana@example.com and okta/2, and 6 sessions", d)
 	}
 	for _, s := range sessions {
 		if !slices.Contains(x.UsedBy(s.Subject), d) {

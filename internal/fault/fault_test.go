@@ -17,17 +17,17 @@ func TestEveryKindHasOneCodeAndOneStatus(t *testing.T) {
 	codesSeen, statusesSeen := map[codes.Code]fault.Kind{}, map[int]fault.Kind{}
 	for _, k := range fault.Kinds() {
 		if other, taken := codesSeen[k.Code()]; taken {
-			t.Errorf("%v and %v share code %v", k, other, k.Code())
+			t.Errorf("%v and %v share the gRPC code %v, want distinct codes", k, other, k.Code())
 		}
 		if other, taken := statusesSeen[k.HTTPStatus()]; taken {
-			t.Errorf("%v and %v share status %d", k, other, k.HTTPStatus())
+			t.Errorf("%v and %v share the HTTP status %d, want distinct statuses", k, other, k.HTTPStatus())
 		}
 		codesSeen[k.Code()], statusesSeen[k.HTTPStatus()] = k, k
 		if got := fault.FromCode(k.Code()); got != k {
-			t.Errorf("FromCode(%v.Code()) = %v", k, got)
+			t.Errorf("FromCode(%v.Code()) = %v, want the same kind", k, got)
 		}
 		if http.StatusText(k.HTTPStatus()) == "" {
-			t.Errorf("%v: unknown status %d", k, k.HTTPStatus())
+			t.Errorf("HTTP status of %v = %d, want a known status", k, k.HTTPStatus())
 		}
 	}
 }
@@ -37,7 +37,7 @@ func TestEveryCodeHasAKind(t *testing.T) {
 	for c := codes.Canceled; c <= codes.Unauthenticated; c++ {
 		if k := fault.FromCode(c); k == fault.Internal && c != codes.Internal && c != codes.Unknown &&
 			c != codes.DataLoss && c != codes.Unimplemented {
-			t.Errorf("code %v has no kind of its own", c)
+			t.Errorf("FromCode(%v) = Internal, want a more specific kind", c)
 		}
 	}
 }
@@ -48,7 +48,8 @@ func TestAKindSurvivesTheWire(t *testing.T) {
 		sent := fmt.Errorf("join eu-west: %w", fault.New(k, "the reason"))
 		got := fault.FromStatus(fault.ToStatus(sent))
 		if fault.KindOf(got) != k || got.Error() != "join eu-west: the reason" {
-			t.Errorf("%v became %v %q", k, fault.KindOf(got), got)
+			t.Errorf("error of kind %v after the round trip = %v %q, want the same kind and message",
+				k, fault.KindOf(got), got)
 		}
 	}
 }
@@ -64,11 +65,11 @@ func TestKindOf(t *testing.T) {
 		"outermost": {fault.Wrap(fault.Denied, fault.New(fault.NotFound, "x")), fault.Denied},
 	} {
 		if got := fault.KindOf(tc.err); got != tc.want {
-			t.Errorf("%s: %v, want %v", name, got, tc.want)
+			t.Errorf("%s: KindOf = %v, want %v", name, got, tc.want)
 		}
 	}
 
 	if fault.Is(nil, fault.Internal) {
-		t.Error("a nil error has a kind")
+		t.Error("Is(nil, Internal) = true, want false")
 	}
 }

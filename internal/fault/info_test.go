@@ -38,7 +38,7 @@ func TestInfoSurvivesRelays(t *testing.T) {
 	} {
 		for hops, err := range []error{tc.err, relay(tc.err), relay(relay(tc.err))} {
 			if diff := cmp.Diff(tc.want, fault.InfoOf(err)); diff != "" {
-				t.Errorf("%s after %d hops:\n%s", name, hops, diff)
+				t.Errorf("%s: InfoOf after %d hops (-want +got):\n%s", name, hops, diff)
 			}
 		}
 	}
@@ -60,7 +60,8 @@ func TestLargeErrorsFitInTrailers(t *testing.T) {
 
 		got := relay(relay(err))
 		if info := fault.InfoOf(got); size > 7000 || !info.Incomplete || got.Error() != err.Error() {
-			t.Errorf("a message of %d bytes needs %d bytes of trailers, and has %+v", length, size, info)
+			t.Errorf("a message of %d bytes needs %d bytes of trailers and has the info %+v; want at most 7000 bytes, Incomplete set, and the message intact",
+				length, size, info)
 		}
 	}
 }

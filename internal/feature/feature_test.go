@@ -37,7 +37,7 @@ func TestOfResourceParsesOnlyOnce(t *testing.T) {
 	}
 
 	if one, many := allocations(1), allocations(50); many > 2*one {
-		t.Errorf("%.0f allocations for one feature, but %.0f for 50", one, many)
+		t.Errorf("OfResource makes %.0f allocations for one feature and %.0f for 50, want at most twice as many", one, many)
 	}
 }
 
@@ -95,7 +95,7 @@ func TestFeaturesOfARelease(t *testing.T) {
 		"0.10": examples().Names(),
 	} {
 		if diff := cmp.Diff(want, examples().Of(release), cmpopts.EquateEmpty()); diff != "" {
-			t.Errorf("%s (-want +got):\n%s", release, diff)
+			t.Errorf("features of release %s (-want +got):\n%s", release, diff)
 		}
 	}
 }
@@ -104,16 +104,16 @@ func TestTheTableIsWellFormed(t *testing.T) {
 	t.Parallel()
 	names := feature.All().Names()
 	if err := feature.Validate(names); err != nil || !slices.Equal(names, feature.Union(names)) {
-		t.Errorf("names %q must be valid, and each must stand once: %v", names, err)
+		t.Errorf("feature names = %q, want them valid and unique (Validate error: %v)", names, err)
 	}
 	if old := feature.All().Of("0.2"); len(old) > 0 {
-		t.Errorf("%q: Since must be a release after 0.2, such as 0.3", old)
+		t.Errorf("features of release 0.2 = %q, want none: Since must be a later release, such as 0.3", old)
 	}
 
 	for _, f := range feature.All() {
 		for field, pattern := range f.Values {
 			if _, err := regexp.Compile(pattern); err != nil {
-				t.Errorf("feature %s: %s: %v", f.Name, field, err)
+				t.Errorf("feature %s: the pattern for %s does not compile: %v", f.Name, field, err)
 			}
 		}
 	}
@@ -124,7 +124,7 @@ func TestValidateLimitsWhatANodeReports(t *testing.T) {
 	for _, names := range [][]string{{""}, {"A"}, {"a b"}, {"a\n"}, {"\xff"}, {strings.Repeat("a", 41)},
 		slices.Repeat([]string{"a"}, 129)} {
 		if feature.Validate(names) == nil {
-			t.Errorf("%.60q is accepted", names)
+			t.Errorf("Validate(%.60q) succeeded, want an error", names)
 		}
 	}
 }

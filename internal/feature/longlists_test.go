@@ -32,7 +32,7 @@ func TestLongListsAreWhat02Refuses(t *testing.T) {
 		"a larger route":         {padded(256<<10 + 1), true},
 	} {
 		if got := slices.Contains(feature.All().OfResource("Route", []byte(c.spec)), "long-lists"); got != c.want {
-			t.Errorf("%s: uses the feature: %v", name, got)
+			t.Errorf("%s: uses the long-lists feature = %v, want %v", name, got, c.want)
 		}
 	}
 }

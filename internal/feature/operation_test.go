@@ -13,7 +13,7 @@ func TestRulesWithToolsOrAccountsUseTheFeature(t *testing.T) {
 	for _, spec := range []string{`{"allow":[{},{"tools":["a"]}]}`, `{"deny":[{"tools":["a"]}]}`,
 		`{"allow":[{"accounts":["a"]}]}`, `{"deny":[{"accounts":["a"]}]}`} {
 		if got := feature.All().OfResource("Route", []byte(spec)); !slices.Contains(got, "tools-and-accounts") {
-			t.Errorf("%s uses %q", spec, got)
+			t.Errorf("features of the route %s = %q, want tools-and-accounts", spec, got)
 		}
 	}
 }
@@ -38,7 +38,7 @@ func TestCedarThatReadsToolOrAccountUsesTheFeature(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := slices.Contains(feature.All().OfResource("Policy", spec), "tools-and-accounts"); got != want {
-			t.Errorf("%s: uses the feature: %t, want %t", condition, got, want)
+			t.Errorf("condition %s: uses the tools-and-accounts feature = %t, want %t", condition, got, want)
 		}
 	}
 }
@@ -67,7 +67,7 @@ func TestCedarThatReadsTheClassOrTheDeviceUsesItsFeature(t *testing.T) {
 		got := feature.All().OfResource("Policy", spec)
 		for _, name := range []string{feature.StepUp, feature.Devices} {
 			if slices.Contains(got, name) != slices.Contains(want, name) {
-				t.Errorf("%s: uses %q, want %q", condition, got, want)
+				t.Errorf("features of the condition %s = %q, want %q", condition, got, want)
 			}
 		}
 	}

@@ -51,12 +51,13 @@ func TestCheckDataDir(t *testing.T) {
 		dir, path := create(t, tc.name, tc.mode)
 		err := stranger().CheckDataDir(dir)
 		if (err != nil) != tc.blocked || err != nil && !strings.Contains(err.Error(), path) {
-			t.Errorf("%s with mode %o: %v", tc.name, tc.mode, err)
+			t.Errorf("CheckDataDir with %s in mode %o: got error %v, want an error that names the file = %v",
+				tc.name, tc.mode, err, tc.blocked)
 		}
 
 		err = fileaccess.User{UID: os.Geteuid()}.CheckDataDir(dir)
 		if err != nil {
-			t.Errorf("%s, for its owner: %v", tc.name, err)
+			t.Errorf("CheckDataDir with %s, as the owner: got error %v, want none", tc.name, err)
 		}
 	}
 }
@@ -68,7 +69,7 @@ func TestCheckReadable(t *testing.T) {
 		t.Helper()
 		err := stranger().CheckReadable(key)
 		if err == nil || !strings.HasSuffix(err.Error(), "mode of "+must.Get(filepath.EvalSymlinks(path))) {
-			t.Errorf("got %v, want it to blame %s", err, path)
+			t.Errorf("CheckReadable: got error %v, want it to name the mode of %s", err, path)
 		}
 	}
 

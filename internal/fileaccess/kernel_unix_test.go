@@ -19,7 +19,7 @@ func TestKernelOverrulesModes(t *testing.T) {
 
 	user := User{UID: os.Geteuid() + 54321}
 	if user.CheckDataDir(dir) == nil {
-		t.Fatal("the modes allow it")
+		t.Fatal("CheckDataDir without the kernel check succeeded, want the file modes to deny access")
 	}
 
 	user.kernelAllows = kernelAllows

@@ -14,7 +14,7 @@ func TestOnlyAHigherVersionIsNewer(t *testing.T) {
 		`{"key":[1],"version":40}`: true, `{"version":3`: false, ``: false, `[]`: false,
 	} {
 		if err := fileformat.CheckJSON([]byte(data), 2); errors.Is(err, fileformat.ErrNewer) != want {
-			t.Errorf("%s: %v, want newer: %v", data, err, want)
+			t.Errorf("CheckJSON(%s): got error %v, want ErrNewer = %v", data, err, want)
 		}
 	}
 }

@@ -156,7 +156,7 @@ func (f *follower) wantSwitches(t *testing.T, switches int, source string) {
 	defer f.mu.Unlock()
 
 	if len(f.followed) != switches+1 || f.followed[switches] != source {
-		t.Errorf("followed %v, want %d switches that end at %s", f.followed, switches, source)
+		t.Errorf("followed control nodes = %v, want %d switches that end at %s", f.followed, switches, source)
 	}
 }
 
@@ -211,7 +211,7 @@ func TestOutageWithoutLeader(t *testing.T) {
 		far.change(func() { far.index++ })
 		time.Sleep(deadline)
 		if got := f.revision().Index; got != 1 {
-			t.Errorf("index = %d, want 1", got)
+			t.Errorf("follower's revision index = %d, want 1", got)
 		}
 
 		time.Sleep(outage)

@@ -15,6 +15,6 @@ func TestAdviceAboutFailingAccountIsToBlockIt(t *testing.T) {
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER, Code: diag.WarnAccountCheck,
 	})
 	if !strings.Contains(got.Title, "account") || !strings.Contains(got.Do, "block it") {
-		t.Errorf("got %+v", got)
+		t.Errorf("advice = %+v, want a title about the account and the suggestion to block it", got)
 	}
 }

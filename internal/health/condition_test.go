@@ -16,7 +16,7 @@ func TestConditionOf(t *testing.T) {
 		health.UpToDate:    {Leader: true},
 	} {
 		if got := health.ConditionOf(true, s); got != want || health.ConditionOf(false, s) != health.Inactive {
-			t.Errorf("%v: got %d, want %d", s, got, want)
+			t.Errorf("ConditionOf(true, %v) = %d, want %d, and Inactive for a node that is not active", s, got, want)
 		}
 	}
 }

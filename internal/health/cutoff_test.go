@@ -23,13 +23,14 @@ func TestCutOffNodesAreNotMergedWithStoppedNodes(t *testing.T) {
 
 	want := map[string]string{"eu": "region_down", "7": "node_down", health.SubjectManyNodes: "node_down"}
 	if len(merged) != len(want) {
-		t.Fatalf("warnings: %v", merged)
+		t.Fatalf("merged warnings = %v, want 3: the region, the cut-off node and the stopped nodes", merged)
 	}
 	for _, w := range merged {
 		running, advice := w.Subject != health.SubjectManyNodes, health.AdviceAbout(w)
 		if w.Code != want[w.Subject] || strings.Contains(w.Text, "running, but cut off") != running ||
 			strings.Contains(advice.Do, "firewall") != running || advice.Urgent != health.AdviceFor(w.Kind).Urgent {
-			t.Errorf("%v has the advice %v", w, advice)
+			t.Errorf("warning %v has the advice %v; want its expected code and urgency, and the cut-off text and firewall advice on all but the merged warning",
+				w, advice)
 		}
 	}
 }

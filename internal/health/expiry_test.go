@@ -16,7 +16,7 @@ const day = 24 * time.Hour
 func wantWarning(t *testing.T, name string, got []*iapmeshv1.Warning, want string) {
 	t.Helper()
 	if want == "" && len(got) > 0 || want != "" && (len(got) != 1 || !strings.Contains(got[0].Text+got[0].Command, want)) {
-		t.Errorf("%s: %v, want %q", name, got, want)
+		t.Errorf("%s: warnings = %v, want one that contains %q (empty means none)", name, got, want)
 	}
 }
 

@@ -17,7 +17,7 @@ func TestEachWarningSaysWhatItMeansAndWhatToDo(t *testing.T) {
 	for number, name := range iapmeshv1.WarningKind_name {
 		a := health.AdviceFor(iapmeshv1.WarningKind(number))
 		if number != 0 && (a.Title == "" || a.Meaning == "" || a.Do == "") {
-			t.Errorf("%s: give it a row in advice.go", name)
+			t.Errorf("warning kind %s lacks a title, meaning or remedy: add a row in advice.go", name)
 		}
 	}
 }
@@ -76,7 +76,7 @@ func TestOutages(t *testing.T) {
 		status := statusOf(tc.nodes)
 		health.AddOutages(status, tc.newLeader)
 		if diff := cmp.Diff(tc.want, kinds(status)); diff != "" {
-			t.Errorf("%s:\n%s", name, diff)
+			t.Errorf("%s: warnings (-want +got):\n%s", name, diff)
 		}
 	}
 }
@@ -91,7 +91,8 @@ func TestOnlyTheStatusOfAnOldLeaderIsCompleted(t *testing.T) {
 	health.Complete(present)
 
 	if !cmp.Equal(kinds(old), []string{"node_down 1", "etcd "}) || len(present.Warnings) > 0 {
-		t.Errorf("of 0.2: %q, of a later one: %q", kinds(old), kinds(present))
+		t.Errorf("warnings for a 0.2 leader = %q, for a later leader = %q; want node_down and etcd for the first, and none for the second",
+			kinds(old), kinds(present))
 	}
 }
 
@@ -104,6 +105,6 @@ func TestUpstreamsSurviveAReport(t *testing.T) {
 	got := health.Upstreams{}.Merge(append(sent.Bytes(), 1, 2, 3)) // trailing bytes, because a node may send any length
 	if len(got) != 2 || !got.Has("shop", "http://a") || !got.Has("wiki", "http://b") ||
 		got.Has("shop", "http://b") {
-		t.Errorf("%v", got)
+		t.Errorf("merged upstreams = %v, want exactly shop at http://a and wiki at http://b", got)
 	}
 }

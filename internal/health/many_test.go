@@ -21,7 +21,7 @@ func TestMergedWarningCountsByRegionOnlyForSeveralRegions(t *testing.T) {
 
 		got := health.MergeNodeWarnings(all, (*iapmeshv1.Warning).GetSubject)
 		if len(got) != 1 || !strings.HasPrefix(got[0].Text, want) {
-			t.Errorf("got %v, want one warning that starts with %q", got, want)
+			t.Errorf("merged warnings = %v, want one that starts with %q", got, want)
 		}
 	}
 }

@@ -19,12 +19,12 @@ func TestMatchUpstream(t *testing.T) {
 			"pr-1.test .pr-1.test a.b.pr-1.test web.prod.test web.pr-1.test.. *.pr-1.test a\u3002b.pr-1.test \u212a.pr-1.test"},
 	} {
 		if !hostpattern.ValidUpstream(pattern) {
-			t.Errorf("%s is not valid", pattern)
+			t.Errorf("ValidUpstream(%s) = false, want true", pattern)
 		}
 		for hosts, want := range map[string]bool{tc.admitted: true, tc.refused: false} {
 			for host := range strings.FieldsSeq(hosts) {
 				if got := hostpattern.MatchUpstream(pattern, host); got != want {
-					t.Errorf("%s admits %s: %t", pattern, host, got)
+					t.Errorf("MatchUpstream(%s, %s) = %t, want %v", pattern, host, got, want)
 				}
 			}
 		}
@@ -36,7 +36,7 @@ func TestInvalidUpstreamPatterns(t *testing.T) {
 	for _, pattern := range []string{"", "*", "10.4.*.*", "shop.*", "*-shop.test", "10.4.0.1/16", "10.4.0.0/33",
 		"::ffff:10.0.0.0/104", "fe80::1%eth0", "web:80", "http://web", "a..test", "0x7f000001"} {
 		if hostpattern.ValidUpstream(pattern) {
-			t.Errorf("%q is valid", pattern)
+			t.Errorf("ValidUpstream(%q) = true, want false", pattern)
 		}
 	}
 }

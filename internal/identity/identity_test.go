@@ -31,7 +31,7 @@ func TestValidate(t *testing.T) {
 		"DEL in a group": {identity.Identity{Subject: "okta/a", Groups: []string{"okta/\x7f"}}, false},
 	} {
 		if err := tc.id.Validate(); (err == nil) != tc.ok || (err != nil && !fault.Is(err, fault.Invalid)) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Validate: got error %v, want valid = %v, and Invalid otherwise", name, err, tc.ok)
 		}
 	}
 }
@@ -39,6 +39,6 @@ func TestValidate(t *testing.T) {
 func TestProvider(t *testing.T) {
 	t.Parallel()
 	if p := (identity.Identity{Subject: "okta/a/b"}).Provider(); p != "okta" {
-		t.Errorf("provider %q", p)
+		t.Errorf("Provider = %q, want \"okta\"", p)
 	}
 }

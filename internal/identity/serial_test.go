@@ -16,13 +16,13 @@ func TestParseSerial(t *testing.T) {
 		"\u200e0a 1b", "0a\u00a01b", "SerialNumber : 0A1B\r\n",
 	} {
 		if got, ok := identity.ParseSerial(printed); !ok || got != "a1b" {
-			t.Errorf("%q: %q, %t", printed, got, ok)
+			t.Errorf("ParseSerial(%q) = %q, %t; want \"a1b\", true", printed, got, ok)
 		}
 	}
 
 	for _, printed := range []string{"", "::", "0x", "serial=", "C02XK1", "1 (0x", strings.Repeat("f", 65)} {
 		if got, ok := identity.ParseSerial(printed); ok {
-			t.Errorf("%q is accepted as %q", printed, got)
+			t.Errorf("ParseSerial(%q) = %q, true; want it rejected", printed, got)
 		}
 	}
 }
@@ -33,7 +33,7 @@ func FuzzParseSerial(f *testing.F) {
 	f.Fuzz(func(t *testing.T, printed string) {
 		serial, ok := identity.ParseSerial(printed)
 		if n, valid := new(big.Int).SetString(serial, 16); ok && (!valid || n.Text(16) != serial) {
-			t.Errorf("%q becomes %q, which no device has", printed, serial)
+			t.Errorf("ParseSerial(%q) = %q, want canonical lower-case hex without leading zeros", printed, serial)
 		}
 	})
 }

@@ -24,7 +24,8 @@ func TestStepUpRoundTrip(t *testing.T) {
 		err := got.UnmarshalText([]byte(text))
 		back, _ := got.MarshalText()
 		if diff := cmp.Diff(want, got); err != nil || diff != "" || string(back) != text || got.IsZero() != (text == "") {
-			t.Errorf("%q becomes %q: %v\n%s", text, back, err, diff)
+			t.Errorf("round trip of %q = %q (error: %v), want the same text; parsed value (-want +got):\n%s",
+				text, back, err, diff)
 		}
 	}
 }
@@ -36,7 +37,7 @@ func TestParseStepUpRefuses(t *testing.T) {
 		strings.Repeat("acr=a,", identity.MaxChoices) + "acr=a", strings.Repeat("device=a,", identity.MaxChoices) + "device=a",
 	} {
 		if got, err := identity.ParseStepUp(text); !fault.Is(err, fault.Invalid) || !got.IsZero() {
-			t.Errorf("%q is read as %q: %v", text, got, err)
+			t.Errorf("ParseStepUp(%q) = %q, %v; want the zero value and Invalid", text, got, err)
 		}
 	}
 }
@@ -54,10 +55,10 @@ func FuzzParseStepUp(f *testing.F) {
 
 		again, err := identity.ParseStepUp(got.String())
 		if diff := cmp.Diff(got, again); err != nil || diff != "" {
-			t.Errorf("%q changes when it is written and read: %v\n%s", text, err, diff)
+			t.Errorf("%q changed after String and ParseStepUp (error: %v) (-first +second):\n%s", text, err, diff)
 		}
 		if strings.ContainsAny(got.String(), " \t\n'\"`$\\;&|<>()*?!{}[]~") {
-			t.Errorf("%q needs quotes in a shell", got)
+			t.Errorf("String = %q, want no characters that need quoting in a shell", got)
 		}
 	})
 }
@@ -81,7 +82,7 @@ func TestValidateChecksClassAndDevice(t *testing.T) {
 		who := identity.Identity{Subject: "okta/ana", ACR: []string{"phr"}, Device: laptop()}
 		edit(&who)
 		if err := who.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%v, want %q", err, want)
+			t.Errorf("Validate: got error %v, want one containing %q (empty means none)", err, want)
 		}
 	}
 }
@@ -94,10 +95,10 @@ func TestSignInDetailRoundTrip(t *testing.T) {
 		Device: &identity.Device{Authority: "laptops", ID: "urn:a/C02", Serial: "1f"}}
 
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("identity after the round trip (-want +got):\n%s", diff)
 	}
 
 	if detail := (identity.Identity{}).SignInDetail(); detail != nil {
-		t.Errorf("a sign-in with neither has the detail %q", detail)
+		t.Errorf("SignInDetail without an ACR or a device = %q, want nil", detail)
 	}
 }

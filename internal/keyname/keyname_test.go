@@ -30,7 +30,8 @@ func TestResumeUndoesSuspend(t *testing.T) {
 		suspended, err := keyname.Suspend(tc.key, "", now)
 		resumed, _ := keyring.ResumeKey(suspended, nil, now)
 		if (err == nil) != tc.want || resumed.State != tc.key.State {
-			t.Errorf("%s: suspend: %v; afterwards %s", name, err, resumed.State)
+			t.Errorf("%s: Suspend error = %v, state after resuming = %s; want success = %v and the original state",
+				name, err, resumed.State, tc.want)
 		}
 	}
 }
@@ -46,14 +47,14 @@ func TestMissedNamesKeysThatAnOlderLeaderLeftUsable(t *testing.T) {
 
 	covered, err := keyname.Covered(all, "edge", now)
 	if err != nil || len(covered) != 2 || covered[0].ID != "k2" {
-		t.Fatalf("covered: %v, %v", covered, err)
+		t.Fatalf("Covered = %v, %v; want 2 keys, starting with k2", covered, err)
 	}
 
 	err = keyname.Missed(covered, "k2", keyring.KeyRevoked, now)
 	if err == nil || !strings.HasSuffix(err.Error(), "by id: k1") {
-		t.Errorf("within the grace period: %v", err)
+		t.Errorf("Missed within the grace period: got error %v, want one that names k1", err)
 	}
 	if err := keyname.Missed(covered, "k2", keyring.KeyRevoked, now.Add(2*time.Hour)); err != nil {
-		t.Errorf("after the grace period: %v", err)
+		t.Errorf("Missed after the grace period: got error %v, want none", err)
 	}
 }

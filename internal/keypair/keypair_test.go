@@ -67,7 +67,7 @@ func TestLoadNamesTheFileAndTheCause(t *testing.T) {
 			said = pair.Problem(time.Now()) + pair.Problem(pair.Leaf.NotAfter)
 		}
 		if !strings.Contains(said, c.says) {
-			t.Errorf("got %q, want %q", said, c.says)
+			t.Errorf("reported problem = %q, want it to contain %q", said, c.says)
 		}
 	}
 }

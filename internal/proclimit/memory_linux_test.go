@@ -46,7 +46,7 @@ func TestLowestLinuxLimit(t *testing.T) {
 		rlimit := func(resource int) int64 { return cmp.Or(c.rlimits[resource], Unlimited) }
 
 		if got := linuxMemory(root, rlimit, 10<<10); got != c.want {
-			t.Errorf("%s: %d, want %d", name, got, c.want)
+			t.Errorf("%s: linuxMemory = %d, want %d", name, got, c.want)
 		}
 	}
 }
@@ -58,7 +58,7 @@ func FuzzCgroupMemory(f *testing.F) {
 		root := procFiles(cgroup, mounts)
 		root["cg/memory.max"] = &fstest.MapFile{Data: []byte(limit)}
 		if got := cgroupMemory(root); got <= 0 {
-			t.Errorf("the limit is %d", got)
+			t.Errorf("cgroupMemory = %d, want a positive limit", got)
 		}
 	})
 }

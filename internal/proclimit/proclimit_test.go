@@ -15,7 +15,7 @@ func TestUsableMemory(t *testing.T) {
 		"GOMEMLIMIT is too low for work": {0, 1e9, minMemory},
 	} {
 		if got := usable(c.runtime, c.system); got != c.want {
-			t.Errorf("%s: %d, want %d", name, got, c.want)
+			t.Errorf("%s: usable = %d, want %d", name, got, c.want)
 		}
 	}
 }
@@ -24,7 +24,7 @@ func TestMaxMemoryDisregardsALowGOMEMLIMIT(t *testing.T) {
 	t.Parallel()
 	for runtimeLimit, want := range map[int64]int64{1e8: 5e8, 7e8: 7e8, 1e9: 8e8} {
 		if got := maxUsable(runtimeLimit, 1e9); got != want {
-			t.Errorf("GOMEMLIMIT=%d: %d, want %d", runtimeLimit, got, want)
+			t.Errorf("maxUsable with GOMEMLIMIT=%d = %d, want %d", runtimeLimit, got, want)
 		}
 	}
 }
@@ -35,12 +35,12 @@ func TestSetRuntimeLimitRespectsGOMEMLIMIT(t *testing.T) {
 	t.Setenv("GOMEMLIMIT", "off")
 	SetRuntimeLimit()
 	if got := debug.SetMemoryLimit(-1); got != Unlimited {
-		t.Errorf("with GOMEMLIMIT=off, the limit is %d", got)
+		t.Errorf("runtime memory limit with GOMEMLIMIT=off = %d, want Unlimited", got)
 	}
 
 	t.Setenv("GOMEMLIMIT", "")
 	SetRuntimeLimit()
 	if got, live := debug.SetMemoryLimit(-1), LiveMemory(); got >= systemMemory() || live <= 0 || live > got {
-		t.Errorf("without GOMEMLIMIT, the limit is %d, and %d bytes are live", got, live)
+		t.Errorf("without GOMEMLIMIT: limit = %d, live bytes = %d; want 0 < live <= limit < system memory", got, live)
 	}
 }

@@ -13,7 +13,7 @@ func TestMissingProfileSuggestsSudo(t *testing.T) {
 	t.Parallel()
 	_, err := Load(filepath.Join(t.TempDir(), "default.json"))
 	if err == nil || !strings.Contains(err.Error(), "with sudo") {
-		t.Errorf("got %v", err)
+		t.Errorf("Load of a missing profile: got error %v, want it to suggest sudo", err)
 	}
 }
 
@@ -24,7 +24,7 @@ func TestBlockedAccountIsNotToldToSignIn(t *testing.T) {
 	for code, wantLogin := range map[string]bool{"": true, diag.ErrorAccountBlocked: false} {
 		err := s.ended(fault.WithCode(fault.New(fault.Unauthenticated, "the session is not valid"), code))
 		if !SessionEnded(err) || strings.Contains(err.Error(), s.Login) != wantLogin {
-			t.Errorf("code %q: %v", code, err)
+			t.Errorf("error for code %q = %v, want a session-ended error with login hint = %v", code, err, wantLogin)
 		}
 	}
 }

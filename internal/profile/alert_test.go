@@ -34,6 +34,6 @@ func TestWriteReportsRejectedCertificate(t *testing.T) {
 		_, err = conn.Write([]byte("request"))
 	}
 	if !strings.Contains(err.Error(), "tls: bad certificate") {
-		t.Errorf("got %v, want the server's alert", err)
+		t.Errorf("Write: got error %v, want the server's \"bad certificate\" alert", err)
 	}
 }

@@ -40,7 +40,7 @@ func TestControlNodesAreLearnedOnlyFromAControlNodeThatIsUpToDate(t *testing.T) 
 		}
 
 		if err != nil || !slices.Equal(learned, tc.want) {
-			t.Errorf("%s: learned %v, want %v; error %v", name, learned, tc.want, err)
+			t.Errorf("%s: learned addresses = %v, want %v (error: %v)", name, learned, tc.want, err)
 		}
 	}
 }
@@ -58,7 +58,8 @@ func TestAnAddressThatAnswersIsNotForgotten(t *testing.T) {
 	c.ControlNodes = func(addresses []string) { learned = addresses }
 
 	if _, err := status(t.Context(), c); err != nil || len(learned) != 2 || !slices.Contains(learned, n.address) {
-		t.Errorf("learned %v; error %v", learned, err)
+		t.Errorf("learned addresses = %v (error: %v), want the announced address and the address that responded",
+			learned, err)
 	}
 }
 
@@ -73,10 +74,10 @@ func TestKeepControlNodes(t *testing.T) {
 	keep := func(what string, named []string, want ...string) {
 		t.Helper()
 		if err := own.KeepControlNodes(path, named); err != nil {
-			t.Fatalf("%s: %v", what, err)
+			t.Fatalf("%s: KeepControlNodes: %v", what, err)
 		}
 		if p, err := profile.Load(path); err != nil || !slices.Equal(p.ControlNodes, want) {
-			t.Fatalf("%s: %+v, %v; want %v", what, p.ControlNodes, err, want)
+			t.Fatalf("%s: saved control nodes = %+v (error: %v), want %v", what, p.ControlNodes, err, want)
 		}
 	}
 

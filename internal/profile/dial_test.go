@@ -220,7 +220,7 @@ func connected(t *testing.T, p *profile.Profile, nodes ...*node) *profile.Client
 				return err
 			})
 		if n.asked.Load() == 0 {
-			t.Fatalf("%s is not reached: %v", n.address, err)
+			t.Fatalf("cannot reach the node at %s: %v", n.address, err)
 		}
 	}
 	return c
@@ -251,7 +251,7 @@ func TestCallFollowsTheLeaderThatTheProfileDoesNotName(t *testing.T) {
 	}
 
 	if n := follower.asked.Load() - before; n != 1 {
-		t.Errorf("the follower was asked %d times: the client forgets who leads", n)
+		t.Errorf("calls to the follower = %d, want 1, because the client must remember the leader", n)
 	}
 }
 
@@ -270,10 +270,10 @@ func TestCallWaitsForAnElection(t *testing.T) {
 	c.Waiting = func(err error) { said.Store(err.Error()) }
 
 	if by, err := status(t.Context(), c); err != nil || by != n.address {
-		t.Fatalf("answered by %q, %v", by, err)
+		t.Fatalf("answered by %q (error: %v), want the node after its election", by, err)
 	}
 	if text, _ := said.Load().(string); !strings.Contains(text, "an election is under way") {
-		t.Errorf("while it waited it was told %q", text)
+		t.Errorf("reason passed to Waiting = %q, want \"an election is under way\"", text)
 	}
 }
 
@@ -286,7 +286,7 @@ func TestCallReportsWhyThereIsNoLeader(t *testing.T) {
 	c.Patience = time.Nanosecond
 
 	if _, err := status(t.Context(), c); err == nil || !strings.Contains(err.Error(), "no control node leads") {
-		t.Errorf("got %v, want the answer of the node that has one", err)
+		t.Errorf("got error %v, want \"no control node leads\" from the reachable node", err)
 	}
 }
 
@@ -301,7 +301,7 @@ func TestCallEndsThoughNodesNameEachOther(t *testing.T) {
 
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "does not lead") {
-		t.Errorf("got %v", err)
+		t.Errorf("call with a redirect loop: got error %v, want Unavailable with \"does not lead\"", err)
 	}
 }
 
@@ -312,10 +312,10 @@ func TestARefusalIsFinal(t *testing.T) {
 	c := dial(t, m.profile(time.Now(), n.address))
 
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Denied) || err.Error() != "not you" {
-		t.Errorf("got %v", err)
+		t.Errorf("denied call: got error %v, want Denied with the server's message \"not you\"", err)
 	}
 	if asked := n.asked.Load(); asked != 1 {
-		t.Errorf("asked %d times", asked)
+		t.Errorf("calls to the node = %d, want 1", asked)
 	}
 }
 
@@ -327,10 +327,10 @@ func TestANodeOfAnotherMeshIsNotBelieved(t *testing.T) {
 
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Unauthenticated) ||
 		fault.CodeOf(err) != diag.ErrorServerNotTrusted {
-		t.Errorf("got %v", err)
+		t.Errorf("call to another mesh's node: got error %v, want Unauthenticated with ErrorServerNotTrusted", err)
 	}
 	if n.asked.Load() != 0 {
-		t.Error("it was asked all the same")
+		t.Error("the untrusted node received a call, want none")
 	}
 }
 
@@ -345,13 +345,14 @@ func TestOnlyControlNodesAndWhomTheyNamedAreBelieved(t *testing.T) {
 	c := dial(t, m.profile(time.Now(), proxy.address))
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Unauthenticated) ||
 		!strings.Contains(err.Error(), "is not a control node") {
-		t.Errorf("a proxy in a control node's place: %v", err)
+		t.Errorf("call to a proxy listed as a control node: got error %v, want Unauthenticated with \"is not a control node\"",
+			err)
 	}
 
 	c = connected(t, m.profile(time.Now(), pointing.address), pointing)
 	c.Patience = time.Millisecond
 	if _, err := status(t.Context(), c); err == nil {
-		t.Error("a proxy was believed that a control node named as the leader")
+		t.Error("the call succeeded at a proxy that a control node named as the leader, want an error")
 	}
 
 	ask := func(node, address string) error {
@@ -363,17 +364,18 @@ func TestOnlyControlNodesAndWhomTheyNamedAreBelieved(t *testing.T) {
 			})
 	}
 	if err := ask(aggregator.id, aggregator.address); err != nil {
-		t.Errorf("an aggregator that is named: %v", err)
+		t.Errorf("CallNode to an aggregator by its ID: got error %v, want success", err)
 	}
 
 	for _, id := range []string{"", aggregator.id} {
 		if err := c.CallNode(t.Context(), id, proxy.address, getStatus); !fault.Is(err, fault.Unavailable) ||
 			fault.CodeOf(err) != diag.ErrorServerNotTrusted {
-			t.Errorf("a proxy in the place of node %q: %v", id, err)
+			t.Errorf("CallNode for node %q at a proxy's address: got error %v, want Unavailable with ErrorServerNotTrusted",
+				id, err)
 		}
 	}
 	if n := proxy.asked.Load(); n != 0 {
-		t.Errorf("the proxy was asked %d times", n)
+		t.Errorf("calls that reached the proxy = %d, want 0", n)
 	}
 }
 
@@ -389,7 +391,8 @@ func TestARevokedControlNodeIsNotBelieved(t *testing.T) {
 
 	if err := c.CallNode(t.Context(), "", stolen.address, getStatus); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "no longer trusts") {
-		t.Errorf("in the same command: %v", err)
+		t.Errorf("call to the revoked node in the same command: got error %v, want Unavailable with \"no longer trusts\"",
+			err)
 	}
 
 	var kept []*profile.Revoked
@@ -401,25 +404,28 @@ func TestARevokedControlNodeIsNotBelieved(t *testing.T) {
 		}
 	}
 	if want := []*profile.Revoked{{Revision: "3.20", Nodes: []string{stolen.id}}}; !cmp.Equal(kept, want) {
-		t.Fatalf("kept %v, want %v once", kept, want)
+		t.Fatalf("revocation lists passed to Revoked = %v, want %v once", kept, want)
 	}
 
 	p.Revoked, p.ControlNodes = kept[0], []string{stolen.address}
 	if _, err := status(t.Context(), dial(t, p)); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("in the next command: %v", err)
+		t.Errorf("call to the revoked node in the next command: got error %v, want Unauthenticated", err)
 	}
 
 	behind := m.serve(leads) // this node has not received the revocation yet
 	behind.revoked = "3.19"
 	p.ControlNodes = []string{behind.address}
 	later := connected(t, p, behind)
-	later.Revoked = func(r *profile.Revoked) { t.Errorf("an older answer counted: %v", r) }
+	later.Revoked = func(r *profile.Revoked) {
+		t.Errorf("Revoked was called with the older list %v, want that list ignored",
+			r)
+	}
 	if _, err := status(t.Context(), later); err != nil {
 		t.Fatal(err)
 	}
 
 	if n := stolen.asked.Load(); n != 0 {
-		t.Errorf("it was asked %d times", n)
+		t.Errorf("calls that reached the revoked node = %d, want 0", n)
 	}
 }
 
@@ -432,7 +438,7 @@ func TestDenialsReachRemovedControlNode(t *testing.T) {
 	c := connected(t, m.profile(time.Now(), good.address), good)
 
 	if err := c.CallAnyNode(t.Context(), removed.address, getStatus); err != nil {
-		t.Errorf("CallAnyNode: %v, want it to reach the removed node", err)
+		t.Errorf("CallAnyNode: got error %v, want it to reach the removed node", err)
 	}
 	if err := c.CallNode(t.Context(), "", removed.address, getStatus); err == nil {
 		t.Error("CallNode succeeded, want the removed node to stay untrusted")
@@ -447,7 +453,7 @@ func TestARevocationCountsForOpenConnections(t *testing.T) {
 	c := connected(t, m.profile(time.Now(), stolen.address), stolen, good)
 
 	if err := c.CallNode(t.Context(), "", stolen.address, getStatus); err == nil {
-		t.Error("the revoked node is still asked")
+		t.Error("CallNode on an open connection to the revoked node succeeded, want an error")
 	}
 }
 
@@ -467,7 +473,7 @@ func TestTheContextEndsACall(t *testing.T) {
 
 	if _, err := status(ctx, c); !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), closed) ||
 		!strings.Contains(err.Error(), "refused") {
-		t.Errorf("got %v, want whom was asked and what became of it", err)
+		t.Errorf("canceled call: got error %v, want Unavailable that names the address and the refused connection", err)
 	}
 }
 
@@ -502,7 +508,7 @@ func TestAStreamGoesOnWithTheNextLeader(t *testing.T) {
 
 	if err != nil || strings.Join(by, " ") != strings.Join([]string{first.address, next.address, next.address},
 		" ") {
-		t.Errorf("heard %v, %v", by, err)
+		t.Errorf("stream messages came from %v (error: %v), want one from the first leader and two from the next", by, err)
 	}
 }
 
@@ -530,7 +536,7 @@ func TestDialRefuses(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if _, err := tc.profile.Dial(); !fault.Is(err, tc.kind) || !strings.Contains(err.Error(), tc.text) {
-				t.Errorf("got %v, want %v naming %q", err, tc.kind, tc.text)
+				t.Errorf("Dial: got error %v, want %v containing %q", err, tc.kind, tc.text)
 			}
 		})
 	}

@@ -22,7 +22,7 @@ func TestAProfileComesBackAndIsItsOwnersAlone(t *testing.T) {
 
 	for range 2 { // the second Save overwrites the first
 		if got, err := want.Save(path); err != nil || got != path {
-			t.Fatalf("%s, %v", got, err)
+			t.Fatalf("Save = %s, %v; want the same path and no error", got, err)
 		}
 	}
 
@@ -31,14 +31,14 @@ func TestAProfileComesBackAndIsItsOwnersAlone(t *testing.T) {
 		t.Fatal(err)
 	}
 	if diff := cmp.Diff(want, *got); diff != "" {
-		t.Error(diff)
+		t.Errorf("loaded profile (-want +got):\n%s", diff)
 	}
 
 	if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
-		t.Errorf("mode %v, %v", info.Mode(), err)
+		t.Errorf("profile file mode = %v (error: %v), want 0600", info.Mode(), err)
 	}
 	if left, err := filepath.Glob(filepath.Join(filepath.Dir(path), ".*")); err != nil || len(left) != 0 {
-		t.Errorf("left behind: %v, %v", left, err)
+		t.Errorf("temporary files left behind = %v (error: %v), want none", left, err)
 	}
 }
 
@@ -68,7 +68,7 @@ func TestLoadRefuses(t *testing.T) {
 		"too large": {write("large", strings.Repeat(" ", 1<<20+1), 0o600), fault.Invalid, "the limit is"},
 	} {
 		if _, err := profile.Load(tc.path); !fault.Is(err, tc.kind) || !strings.Contains(err.Error(), tc.wantText) {
-			t.Errorf("%s: %v, want %v, with %q", name, err, tc.kind, tc.wantText)
+			t.Errorf("%s: Load: got error %v, want %v containing %q", name, err, tc.kind, tc.wantText)
 		}
 	}
 }
@@ -81,17 +81,17 @@ func TestPathOfAName(t *testing.T) {
 		"./prod": "./prod", "prod.json": "prod.json",
 	} {
 		if got, err := profile.Path(ref); err != nil || got != want {
-			t.Errorf("%q: %s, %v, want %s", ref, got, err, want)
+			t.Errorf("Path(%q) = %s, %v; want %s", ref, got, err, want)
 		}
 	}
 
 	if got, err := profile.Path("-"); err != nil || got != "/config/iapmesh/profiles/-.json" {
-		t.Errorf("-: %s, %v", got, err)
+		t.Errorf("Path(\"-\") = %s, %v; want /config/iapmesh/profiles/-.json", got, err)
 	}
 
 	t.Setenv("IAPMESH_PROFILE", "staging")
 	if got, err := profile.Path(""); err != nil || got != "/config/iapmesh/profiles/staging.json" {
-		t.Errorf("by the environment: %s, %v", got, err)
+		t.Errorf("Path with IAPMESH_PROFILE=staging = %s, %v; want /config/iapmesh/profiles/staging.json", got, err)
 	}
 }
 
@@ -99,10 +99,10 @@ func TestABrokenCredentialIsNone(t *testing.T) {
 	t.Parallel()
 	p := profile.Profile{Name: "ana", Roots: "x", Certificate: "y", Key: "z"}
 	if _, err := p.Credential(); !fault.Is(err, fault.Invalid) {
-		t.Errorf("credential: %v", err)
+		t.Errorf("Credential: got error %v, want Invalid", err)
 	}
 	if _, err := p.RootPool(); !fault.Is(err, fault.Invalid) {
-		t.Errorf("roots: %v", err)
+		t.Errorf("RootPool: got error %v, want Invalid", err)
 	}
 }
 
@@ -118,14 +118,14 @@ func TestProfileTellsItsFormat(t *testing.T) {
 	put(`{"mesh": "m-1", "name": "ana"}`) // as releases 0.1 and 0.2 write it
 	p, err := profile.Load(path)
 	if err != nil || p.Name != "ana" {
-		t.Fatalf("without a version: %+v, %v", p, err)
+		t.Fatalf("Load of a profile without a version = %+v, %v; want the profile of ana", p, err)
 	}
 
 	if _, err := p.Save(path); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := os.ReadFile(path); err != nil || !strings.Contains(string(got), `"version": 1,`) {
-		t.Errorf("saved: %s, %v", got, err)
+		t.Errorf("saved profile = %s (error: %v), want version 1", got, err)
 	}
 
 	const newer = `{"version": 2, "mesh": {"id": "m-1"}}`
@@ -134,10 +134,10 @@ func TestProfileTellsItsFormat(t *testing.T) {
 	_, errSave := p.Save(path)
 	for _, err := range []error{errLoad, errSave, new(profile.Profile).KeepRevoked(path, &profile.Revoked{})} {
 		if !errors.Is(err, fileformat.ErrNewer) {
-			t.Errorf("%v, want that it is newer", err)
+			t.Errorf("access to a newer profile: got error %v, want ErrNewer", err)
 		}
 	}
 	if got, err := os.ReadFile(path); err != nil || string(got) != newer {
-		t.Errorf("the newer file has become %s, %v", got, err)
+		t.Errorf("the newer file now contains %s (error: %v), want it unchanged", got, err)
 	}
 }

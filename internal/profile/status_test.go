@@ -44,7 +44,7 @@ func TestStatusPrefersTheLeaderToAPartialAnswer(t *testing.T) {
 		c := dial(t, m.profile(time.Now(), addresses...))
 		got, err := c.Status(t.Context(), &iapmeshv1.GetStatusRequest{}, time.Minute)
 		if err != nil || got.WithoutLeader {
-			t.Errorf("%s: got %v, %v", name, got, err)
+			t.Errorf("%s: Status = %v, %v; want the leader's status", name, got, err)
 		}
 	}
 }
@@ -61,7 +61,7 @@ func TestPartialStatusDoesNotWaitForAHungNode(t *testing.T) {
 	got, err := c.Status(t.Context(), &iapmeshv1.GetStatusRequest{}, 0)
 
 	if !got.GetWithoutLeader() || !fault.Is(err, fault.Unavailable) {
-		t.Errorf("got %v, %v", got, err)
+		t.Errorf("Status = %v, %v; want the follower's partial status and Unavailable", got, err)
 	}
 }
 
@@ -77,6 +77,6 @@ func TestSharedNameIsNoNodeID(t *testing.T) {
 		})
 
 	if err == nil || n.asked.Load() > 0 {
-		t.Errorf("the client trusted the shared name: %v", err)
+		t.Errorf("CallNode with the shared name as node ID: got error %v, want it to fail without reaching the node", err)
 	}
 }

@@ -50,7 +50,7 @@ func TestLearningDoesNotUndoARenewal(t *testing.T) {
 		group.Wait()
 
 		if got, _ := reload(t, path, errSave, errNodes, errRevoked); got.Certificate != renewed.Certificate {
-			t.Fatalf("the profile has lost %s", renewed.Certificate)
+			t.Fatalf("the saved profile lost the renewed %s to a concurrent update", renewed.Certificate)
 		}
 	}
 }
@@ -64,7 +64,8 @@ func TestLearningLeavesTheProfileOfAnotherMeshAlone(t *testing.T) {
 	got, _ := reload(t, path, earlier.KeepControlNodes(path, []string{"b:1"}),
 		earlier.KeepRevoked(path, &profile.Revoked{Revision: "9.1"}))
 	if !slices.Equal(got.ControlNodes, p.ControlNodes) || got.Epoch() != 1 {
-		t.Errorf("control nodes %v, epoch %d", got.ControlNodes, got.Epoch())
+		t.Errorf("saved control nodes = %v, epoch = %d; want the original control nodes and epoch 1",
+			got.ControlNodes, got.Epoch())
 	}
 }
 
@@ -74,7 +75,7 @@ func TestAReadOnlyProfileFollowsRevocationsAndStaysReadOnly(t *testing.T) {
 	p.ForgetRevoked() // as after the mesh was recovered from n-1
 	got, info := reload(t, path, os.Chmod(path, 0o400), p.KeepRevoked(path, p.Revoked))
 	if len(got.Revoked.Nodes) > 0 || info.Mode().Perm() != 0o400 {
-		t.Errorf("it refuses %v, and has the mode %v", got.Revoked.Nodes, info.Mode())
+		t.Errorf("revoked nodes = %v, file mode = %v; want no nodes and 0400", got.Revoked.Nodes, info.Mode())
 	}
 }
 
@@ -83,11 +84,11 @@ func TestLearningAsRootKeepsTheOwnerOfTheFile(t *testing.T) {
 	const user = 12345
 	p, path := savedProfile(t)
 	if err := os.Chown(path, user, user); err != nil {
-		t.Skipf("this needs root: %v", err)
+		t.Skipf("changing a file's owner requires root: %v", err)
 	}
 
 	got, info := reload(t, path, p.KeepControlNodes(path, []string{"b:1"}))
 	if owner := info.Sys().(*syscall.Stat_t).Uid; owner != user || !slices.Contains(got.ControlNodes, "b:1") {
-		t.Errorf("owner %d, control nodes %v", owner, got.ControlNodes)
+		t.Errorf("file owner = %d, control nodes = %v; want owner 12345 and b:1 included", owner, got.ControlNodes)
 	}
 }

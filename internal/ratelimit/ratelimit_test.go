@@ -13,11 +13,11 @@ func TestEachKeyHasItsOwnLimit(t *testing.T) {
 	l, now := ratelimit.Limiter{Rate: 1, Burst: 2}, time.Now()
 	for i, want := range []bool{true, true, false} {
 		if l.Allow("a", now) != want {
-			t.Errorf("call %d: not %t", i+1, want)
+			t.Errorf("call %d: Allow returned the wrong result, want %t", i+1, want)
 		}
 	}
 	if !l.Allow("b", now) || !l.Allow("a", now.Add(time.Second)) {
-		t.Error("another key, or a second later: refused")
+		t.Error("Allow refused another key, or the same key a second later; want both allowed")
 	}
 }
 
@@ -28,12 +28,12 @@ func TestNetwork(t *testing.T) {
 		"fe80::1%eth0": "fe80::/64",
 	} {
 		if got := ratelimit.Network(netip.MustParseAddr(address)).String(); got != want {
-			t.Errorf("%s: %s, want %s", address, got, want)
+			t.Errorf("Network(%s) = %s, want %s", address, got, want)
 		}
 	}
 
 	if ratelimit.Network(netip.Addr{}).IsValid() {
-		t.Error("an invalid address has a network")
+		t.Error("Network of the zero address is valid, want an invalid prefix")
 	}
 }
 
@@ -44,11 +44,11 @@ func TestBucketsForgetNoKey(t *testing.T) {
 
 	for key := range 20_000 { // more than a Limiter keeps
 		if !b.Of(key, 1, 1).AllowN(now, 1) {
-			t.Fatalf("key %d: its first call is refused", key)
+			t.Fatalf("the first call for key %d was refused, want it allowed", key)
 		}
 	}
 
 	if b.Of(0, 1, 1).AllowN(now, 1) {
-		t.Error("the first key has a full bucket again")
+		t.Error("a second call for the first key was allowed, want its bucket still empty")
 	}
 }

@@ -12,12 +12,12 @@ func TestRefundedCallsDoNotCount(t *testing.T) {
 	l, now := &ratelimit.Limiter{Rate: 1, Burst: 1}, time.Unix(1, 0)
 	for i := range 5 {
 		if !l.Allow("a", now) {
-			t.Fatalf("call %d is refused", i)
+			t.Fatalf("call %d was refused although all earlier calls were refunded", i)
 		}
 		l.Refund("a", now)
 	}
 
 	if !l.Allow("a", now) || l.Allow("a", now) {
-		t.Error("refunds have changed the burst")
+		t.Error("the burst changed after refunds, want exactly one call allowed")
 	}
 }

@@ -59,7 +59,7 @@ func TestTableTake(t *testing.T) {
 					wait, first := table.Take(ratelimit.Call[string]{Key: step.key, MaxKeys: 2, Shared: "others",
 						Limit: ratelimit.Limit{Calls: step.perMinute, Period: time.Minute}})
 					if wait != step.wait || first != step.first {
-						t.Errorf("step %d: %s, %t; want %s, %t", i, wait, first, step.wait, step.first)
+						t.Errorf("step %d: Take = %s, %t; want %s, %t", i, wait, first, step.wait, step.first)
 					}
 				}
 			})
@@ -89,7 +89,7 @@ func TestTableCountsConcurrentCallsExactly(t *testing.T) {
 		callers.Wait()
 
 		if allowed.Load() != 70 || firsts.Load() != 1 {
-			t.Errorf("%d calls were allowed, and %d refusals were the first", allowed.Load(), firsts.Load())
+			t.Errorf("allowed calls = %d, refusals marked as first = %d; want 70 and 1", allowed.Load(), firsts.Load())
 		}
 	})
 }

@@ -31,14 +31,15 @@ func TestNodesSpreadOverTheNearestServers(t *testing.T) {
 			self := rendezvous.Node{ID: fmt.Sprint("n", i), Region: region}
 			got := order(self, a, b, c)
 			if again := order(self, c, b, a); again != got {
-				t.Fatalf("%v prefers %s, and then %s", self, got, again)
+				t.Fatalf("server order for %v = %s, but %s with the input reversed; want the same order", self, got, again)
 			}
 			counts[got]++
 		}
 
 		for _, ids := range want {
 			if counts[ids] < nodes/len(want)*9/10 || len(counts) != len(want) {
-				t.Errorf("region %s: %v", region, counts)
+				t.Errorf("region %s: nodes per server order = %v, want an even spread over the expected orders only",
+					region, counts)
 			}
 		}
 	}

@@ -49,7 +49,8 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 		if advice := widerAdvice.FindString(textsIn(source)); advice != "" {
 			found[path] = true
 			if notWider[path] == "" {
-				t.Errorf("%s: %q suggests a wider rule: suggest the narrowest one, or explain it in notWider", path, advice)
+				t.Errorf("%s: %q suggests a more permissive rule: suggest the narrowest rule, or explain it in widerAdviceExceptions",
+					path, advice)
 			}
 		}
 		return err
@@ -60,7 +61,7 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 
 	for path := range notWider {
 		if !found[path] {
-			t.Errorf("%s has no such text: remove it from notWider", path)
+			t.Errorf("%s no longer contains such advice: remove it from widerAdviceExceptions", path)
 		}
 	}
 }

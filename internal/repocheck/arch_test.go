@@ -40,7 +40,7 @@ func TestArchitecture(t *testing.T) {
 
 	for _, dir := range importable {
 		if !tree.isImportable(dir) {
-			t.Errorf("%s: is listed as importable, and is not", dir)
+			t.Errorf("%s is listed in importable, but other modules cannot import it", dir)
 		}
 	}
 
@@ -99,7 +99,8 @@ func TestClientDependencies(t *testing.T) {
 				}
 				name, _ := strconv.Unquote(imp.Path.Value)
 				if host, _, _ := strings.Cut(name, "/"); strings.Contains(host, ".") && !matches(allowed, name) {
-					t.Errorf("%s: client would depend on %s", src.at(imp.Pos()), name)
+					t.Errorf("%s: the client package would depend on %s, which is not an allowed dependency",
+						src.at(imp.Pos()), name)
 				}
 			}
 		}

@@ -116,7 +116,7 @@ func TestBoundariesNameExistingPackages(t *testing.T) {
 	for _, b := range boundaries {
 		for _, pattern := range slices.Concat(b.from, b.to) {
 			if len(code.matching(pattern)) == 0 {
-				t.Errorf("%s names no package", pattern)
+				t.Errorf("the boundary pattern %s matches no package, want at least one", pattern)
 			}
 		}
 	}
@@ -161,7 +161,7 @@ func TestPlantedImports(t *testing.T) {
 		findings := slices.Concat(layers.check(planted), checkBoundaries(planted), checkConsoleSections(planted))
 		got := strings.Join(findings, "\n")
 		if (got == "") != (want == "") || !strings.Contains(got, want) {
-			t.Errorf("%s: the findings are %q, want %q", chain, got, want)
+			t.Errorf("import chain %q: findings = %q, want them to contain %q (empty means none)", chain, got, want)
 		}
 	}
 }

@@ -14,7 +14,7 @@ func TestChangedPackages(t *testing.T) {
 	t.Parallel()
 	for _, program := range []string{"git", "bash"} {
 		if _, err := exec.LookPath(program); err != nil {
-			t.Skipf("this machine lacks %s", program)
+			t.Skipf("%s is not installed", program)
 		}
 	}
 
@@ -62,7 +62,7 @@ func TestChangedPackages(t *testing.T) {
 
 			got, _, _ := strings.Cut(strings.Join(strings.Fields(string(out)), " "), ": use")
 			if got != tc.want || (err != nil) != (tc.base == "nowhere") {
-				t.Errorf("got %q and %v, want %q", got, err, tc.want)
+				t.Errorf("changed.sh printed %q (error: %v), want %q, and an error only for an unknown base", got, err, tc.want)
 			}
 		})
 	}

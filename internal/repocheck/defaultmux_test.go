@@ -67,7 +67,7 @@ func TestDefaultMuxIsFound(t *testing.T) {
 		planted := must.Get(readTree(fstest.MapFS{"node/a.go": {Data: []byte("package node\n" + code)}}))
 		got := strings.Join(checkDefaultMux(planted), "\n")
 		if (got == "") != (want == "") || !strings.Contains(got, want) {
-			t.Errorf("%s: got %q, want %q", code, got, want)
+			t.Errorf("findings for %s = %q, want them to contain %q (empty means none)", code, got, want)
 		}
 	}
 }

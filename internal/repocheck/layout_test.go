@@ -234,7 +234,7 @@ func TestLayoutRulesFind(t *testing.T) {
 
 			got := slices.Concat(layers.check(tree), checkCommandGroups(tree), checkPlacement(tree))
 			if len(got) != min(len(tc.want), 1) || tc.want != "" && !strings.Contains(got[0], tc.want) {
-				t.Errorf("findings are %q, want one with %q", got, tc.want)
+				t.Errorf("findings = %q, want exactly one that contains %q (empty means none)", got, tc.want)
 			}
 		})
 	}

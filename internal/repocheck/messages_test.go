@@ -387,18 +387,18 @@ func TestMessageMatchingIsFound(t *testing.T) {
 		`strings.CutPrefix(header, "Bearer ")`: 0,
 	} {
 		if got := check("p/a.go", body); len(got) != want {
-			t.Errorf("%s: got %q, want %d findings", body, got, want)
+			t.Errorf("findings for %s = %q, want %d", body, got, want)
 		}
 	}
 
 	const matching = `strings.Contains(err.Error(), "tls: ")`
 	exception := matchException{"p/a.go", "f", 1, "crypto/tls"}
 	if got := slices.Concat(check(legacyPackage+"/a.go", matching), check("p/a.go", matching, exception)); len(got) > 0 {
-		t.Errorf("allowed matches were reported: %q", got)
+		t.Errorf("findings for allowed matches = %q, want none", got)
 	}
 	for _, body := range []string{"", matching + ";" + matching} {
 		if got := check("p/a.go", body, exception); len(got) != 1 {
-			t.Errorf("an outdated exception for %q gave %q, want one finding", body, got)
+			t.Errorf("findings for the body %q with an outdated exception = %q, want one", body, got)
 		}
 	}
 }

@@ -47,13 +47,14 @@ func TestOnlyIngressControllerRequiresKubernetes(t *testing.T) {
 func TestEverydayTargetsSkipIngressController(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("make"); err != nil {
-		t.Skip("this machine lacks make")
+		t.Skip("make is not installed")
 	}
 	must.Get(fs.ReadFile(repo, "Makefile")) // so that a change invalidates the cached result
 
 	for line := range strings.Lines(makeScript(t, "build dev test bench race")) {
 		if strings.Contains(line, ingressModule) {
-			t.Errorf("this command compiles Kubernetes' libraries: %s", line)
+			t.Errorf("an everyday make target builds the Ingress controller and its Kubernetes dependencies, want it skipped: %s",
+				line)
 		}
 	}
 	if !strings.Contains(makeScript(t, "check"), "go test -C "+ingressModule) {

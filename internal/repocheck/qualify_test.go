@@ -86,7 +86,7 @@ e2e-release: ; @echo 'ok [no tests to run]'
 			cmd := toolCommand(t, makefile, "tools/qualify.sh", strings.Fields(tc.suites)...)
 			out, err := cmd.CombinedOutput()
 			if cmd.ProcessState.ExitCode() != tc.status {
-				t.Errorf("got %v, want exit status %d:\n%s", err, tc.status, out)
+				t.Errorf("qualify.sh: got %v, want exit status %d:\n%s", err, tc.status, out)
 			}
 			expectLines(t, out, tc.want...)
 
@@ -94,7 +94,7 @@ e2e-release: ; @echo 'ok [no tests to run]'
 			if tc.status != 2 {
 				expectLines(t, log, "true 10m 10m .*")
 			} else if err == nil {
-				t.Error("a suite ran despite the usage error")
+				t.Error("the chaos suite ran despite the usage error, want no suite to run")
 			}
 		})
 	}
@@ -121,17 +121,17 @@ func TestQualifyStopsWhenInterrupted(t *testing.T) {
 
 	for lines := bufio.NewScanner(r); !strings.HasPrefix(lines.Text(), "--- PASS"); {
 		if !lines.Scan() {
-			t.Fatalf("the suite showed no progress: %v", lines.Err())
+			t.Fatalf("the output ended before the suite's first PASS line: %v", lines.Err())
 		}
 	}
 	cmd.Process.Signal(syscall.SIGTERM) // SIGINT is ignored if the tests run as a background job
 
 	out, err := io.ReadAll(r)
 	if err != nil {
-		t.Fatalf("processes are still running: %v", err)
+		t.Fatalf("child processes are still running after SIGTERM, want all of them to exit: %v", err)
 	}
 	if err := cmd.Wait(); cmd.ProcessState.ExitCode() != 130 {
-		t.Errorf("got %v, want exit status 130", err)
+		t.Errorf("qualify.sh after SIGTERM: got %v, want exit status 130", err)
 	}
 	expectLines(t, out, "chaos INTERRUPTED .*", "e2e-docs not run .*")
 }
@@ -167,12 +167,12 @@ func TestEverySuiteHasPrerequisitesAndWeeklyJob(t *testing.T) {
 
 	want, err := list(suites...)
 	if err != nil {
-		t.Fatalf("%v: %s", err, want)
+		t.Fatalf("prerequisites.sh --list for all suites: %v: %s", err, want)
 	}
 	if got, err := list("qualify"); err != nil || got != want {
-		t.Errorf("packages for qualify: %q, %v; want %q", got, err, want)
+		t.Errorf("packages for the qualify target = %q (error: %v), want %q", got, err, want)
 	}
 	if out, err := list("nothing"); err == nil {
-		t.Errorf("an unknown target was accepted: %s", out)
+		t.Errorf("prerequisites.sh accepted an unknown target, want an error: %s", out)
 	}
 }

@@ -47,6 +47,6 @@ func TestEverySignatureCheckKnowsOfPublicKeys(t *testing.T) {
 	})
 
 	if diff := cmp.Diff(want, got); err != nil || diff != "" {
-		t.Errorf("places that verify a signature (-listed +found): %v\n%s", err, diff)
+		t.Errorf("signature verifications per file (walk error: %v) (-listed +found):\n%s", err, diff)
 	}
 }

@@ -32,7 +32,7 @@ var childProcesses = []string{"TestBareReverseProxy"}
 func TestEveryTestBelongsToATarget(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("make"); err != nil {
-		t.Skip("this machine lacks make")
+		t.Skip("make is not installed")
 	}
 	must.Get(fs.ReadFile(repo, "Makefile")) // so that a change invalidates the cached result
 
@@ -47,7 +47,7 @@ func TestEveryTestBelongsToATarget(t *testing.T) {
 			continue
 		}
 		if finding := checkTargets(test, ci, outer); finding != "" {
-			t.Errorf("%s: %s %s", test.dir, test.name, finding)
+			t.Errorf("package %s: test %s %s", test.dir, test.name, finding)
 		}
 		if test.mark != "" && countRuns(test, all) != 1 {
 			t.Errorf("%s: %s is not run by make test-all", test.dir, test.name)
@@ -184,7 +184,7 @@ func TestTargetRuleFinds(t *testing.T) {
 
 			got := checkTargets(tests[0], ci, outer)
 			if (got == "") != (tc.want == "") || !strings.Contains(got, tc.want) {
-				t.Errorf("got %q, want a finding with %q", got, tc.want)
+				t.Errorf("checkTargets = %q, want a finding that contains %q (empty means none)", got, tc.want)
 			}
 		})
 	}
@@ -193,7 +193,7 @@ func TestTargetRuleFinds(t *testing.T) {
 func TestMakeDeletesNothingOutsideCheckoutWithSpace(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("make"); err != nil {
-		t.Skip("this machine lacks make")
+		t.Skip("make is not installed")
 	}
 	checkout := filepath.Join(t.TempDir(), "iapmesh copy")
 	must.Do(t, os.CopyFS(checkout, fstest.MapFS{"Makefile": {Data: must.Get(fs.ReadFile(repo, "Makefile"))}}))
@@ -205,7 +205,8 @@ func TestMakeDeletesNothingOutsideCheckoutWithSpace(t *testing.T) {
 
 		out, _ := cmd.CombinedOutput()
 		if strings.Contains(string(out), "rm -rf /") || !strings.Contains(string(out), "has no spaces") {
-			t.Errorf("make %s does not refuse to run:\n%s", target, out)
+			t.Errorf("make %s in a path with a space did not refuse to run, want the error \"has no spaces\" and no rm -rf:\n%s",
+				target, out)
 		}
 	}
 }

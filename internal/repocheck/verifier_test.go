@@ -110,7 +110,7 @@ func TestVerifierDependenciesAreFound(t *testing.T) {
 			}))
 
 			if got := checkVerifier(files); len(got) != want {
-				t.Errorf("%s in %s: got %q, want %d findings", code, dir, got, want)
+				t.Errorf("findings for %s in %s = %q, want %d", code, dir, got, want)
 			}
 		}
 	}

@@ -52,7 +52,8 @@ func TestRepeats(t *testing.T) {
 			}
 
 			if last != tc.want || worst != max(tc.want, slog.LevelInfo) {
-				t.Errorf("the last level is %v and the highest is %v, want %v", last, worst, tc.want)
+				t.Errorf("last level = %v, highest level = %v; want the last to be %v, and none higher than that or INFO",
+					last, worst, tc.want)
 			}
 		})
 	}
@@ -67,6 +68,6 @@ func TestRepeatsWarnsAboutFloodOfSubjects(t *testing.T) {
 	}
 
 	if worst != slog.LevelWarn {
-		t.Errorf("the highest level is %v, want a warning", worst)
+		t.Errorf("highest level during a flood of subjects = %v, want WARN", worst)
 	}
 }

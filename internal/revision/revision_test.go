@@ -20,22 +20,23 @@ func TestOrderIsEpochThenTermThenIndex(t *testing.T) {
 	for i, a := range ordered {
 		for j, b := range ordered {
 			if a.Before(b) != (i < j) || (a.Compare(b) == 0) != (i == j) {
-				t.Errorf("%v and %v: before %v, compare %d", a, b, a.Before(b), a.Compare(b))
+				t.Errorf("comparing %v with %v: Before = %v, Compare = %d; want the order of the list",
+					a, b, a.Before(b), a.Compare(b))
 			}
 		}
 		if back, err := revision.Parse(a.Exact()); err != nil || back != a {
-			t.Errorf("%s came back as %s, %v", a.Exact(), back.Exact(), err)
+			t.Errorf("Parse(%s) = %s, %v; want the same revision", a.Exact(), back.Exact(), err)
 		}
 		if back, err := revision.Parse(a.String()); err != nil || !back.Same(a) {
-			t.Errorf("%v came back as %v, %v", a, back, err)
+			t.Errorf("Parse of the short form %v = %v, %v; want the same revision", a, back, err)
 		}
 		if a.IsZero() != (i == 0) {
-			t.Errorf("%v: zero %v", a, a.IsZero())
+			t.Errorf("IsZero of %v = %v, want true only for the zero revision", a, a.IsZero())
 		}
 	}
 
 	if !slices.IsSortedFunc(ordered, revision.Revision.Compare) {
-		t.Error("not sorted")
+		t.Error("the list is not sorted according to Compare, want it sorted")
 	}
 }
 
@@ -45,7 +46,8 @@ func TestWithoutATermTheIndexDecides(t *testing.T) {
 	for index, want := range map[uint64]int{9: 1, 10: 0, 11: -1} {
 		old := revision.Revision{Epoch: 1, Index: index}
 		if known.Compare(old) != want || old.Compare(known) != -want || old.Same(known) != (want == 0) {
-			t.Errorf("%s and %s: %d, want %d", known.Exact(), old.Exact(), known.Compare(old), want)
+			t.Errorf("Compare(%s, %s) = %d, want %d, and the reverse and Same to agree",
+				known.Exact(), old.Exact(), known.Compare(old), want)
 		}
 	}
 }
@@ -55,7 +57,7 @@ func TestParseRefuses(t *testing.T) {
 	for _, s := range []string{"", "1", "1.", ".1", "1.2.3.4", "1..3", "-1.2", "1.x", "1.18446744073709551616",
 		" 1.2", "1,2"} {
 		if r, err := revision.Parse(s); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%q: %v, %v", s, r, err)
+			t.Errorf("Parse(%q) = %v, %v; want Invalid", s, r, err)
 		}
 	}
 }

@@ -46,7 +46,7 @@ func TestUnknownMethodIsGrantedNothing(t *testing.T) {
 	t.Parallel()
 	for _, method := range []string{"", "Renew", "MeshService/Renew", "/iapmesh.v1.NewService/Renew"} {
 		if row, ok := Of(method); ok || row != (Row{}) {
-			t.Errorf("Of(%q) = %+v, %v", method, row, ok)
+			t.Errorf("Of(%q) = %+v, %v; want an empty row and false", method, row, ok)
 		}
 	}
 }
@@ -67,7 +67,7 @@ func TestOnlyReadsLackMutates(t *testing.T) {
 		}
 
 		if row.Mutates == reads {
-			t.Errorf("%s: Mutates is %v, which contradicts its name", method, row.Mutates)
+			t.Errorf("%s: Mutates = %v, want true unless the name marks the RPC as read-only", method, row.Mutates)
 		}
 	}
 }

@@ -55,7 +55,7 @@ func TestTruncatedProfileIsRefusedIfItContainsTheKey(t *testing.T) {
 	for start := range keyStart + 1 {
 		for end := keyStart + len(keyLine); end <= len(text); end++ {
 			if part := text[start:end]; secretpath.CheckName(part, part) == nil {
-				t.Fatalf("%q was accepted", part)
+				t.Fatalf("CheckName(%q) succeeded, want an error because the text contains the key", part)
 			}
 		}
 	}
@@ -101,14 +101,14 @@ func TestExistingFileIsAccepted(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "-----BEGIN")
 	if secretpath.Check(path) == nil {
-		t.Fatal("the path was accepted before the file existed")
+		t.Fatal("Check of a missing file named like a PEM header succeeded, want an error")
 	}
 
 	if err := os.WriteFile(path, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if err := secretpath.Check(path); err != nil {
-		t.Errorf("Check = %v, want nil", err)
+		t.Errorf("Check of an existing file = %v, want nil", err)
 	}
 }
 

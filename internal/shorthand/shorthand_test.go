@@ -33,7 +33,7 @@ func TestAmbiguousGranteesAreRefused(t *testing.T) {
 	} {
 		got, err := shorthand.ParseGrantees(text, []string{"okta"})
 		if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), want) {
-			t.Errorf("%q: got %v, %v, want the error %q", text, got, err, want)
+			t.Errorf("ParseGrantees(%q) = %v, %v; want an Invalid error containing %q", text, got, err, want)
 		}
 	}
 }
@@ -43,12 +43,12 @@ func TestBareNameRequiresExactlyOneProvider(t *testing.T) {
 	for _, text := range []string{"eng", "group:eng"} {
 		got, err := shorthand.ParseGrantees(text, []string{"okta"})
 		if want := []shorthand.Grantee{{Kind: shorthand.Group, Name: "okta/eng"}}; !slices.Equal(got, want) {
-			t.Errorf("%s: got %v, %v", text, got, err)
+			t.Errorf("ParseGrantees(%s) with one provider = %v, %v; want the group okta/eng", text, got, err)
 		}
 
 		for _, providers := range [][]string{nil, {"okta", "github"}} {
 			if got, err := shorthand.ParseGrantees(text, providers); !fault.Is(err, fault.Invalid) {
-				t.Errorf("%s with %q: got %v, %v", text, providers, got, err)
+				t.Errorf("ParseGrantees(%s) with the providers %q = %v, %v; want Invalid", text, providers, got, err)
 			}
 		}
 	}
@@ -67,7 +67,7 @@ func TestOpenToAll(t *testing.T) {
 		"https://gitlab.example.com":                           false,
 	} {
 		if got := shorthand.OpenToAll(issuer); got != want {
-			t.Errorf("%s: got %t", issuer, got)
+			t.Errorf("OpenToAll(%s) = %t, want %v", issuer, got, want)
 		}
 	}
 }
@@ -87,7 +87,7 @@ func TestUpstreamURL(t *testing.T) {
 	} {
 		got, err := shorthand.UpstreamURL(tc.address, tc.defaultScheme)
 		if got != tc.want || (err != nil) != (tc.want == "") {
-			t.Errorf("%s: got %q, %v", tc.address, got, err)
+			t.Errorf("UpstreamURL(%s) = %q, %v; want %q (empty means an error)", tc.address, got, err, tc.want)
 		}
 	}
 }
@@ -101,12 +101,12 @@ func FuzzParseGrantees(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		all, err := shorthand.ParseGrantees(text, []string{"okta"})
 		if (err == nil) == (len(all) == 0) {
-			t.Fatalf("got %v, %v", all, err)
+			t.Fatalf("ParseGrantees = %v, %v; want either grantees or an error", all, err)
 		}
 		for _, g := range all {
 			isEveryone := g.Kind == shorthand.Everyone
 			if isEveryone != (strings.TrimSpace(text) == "everyone") || isEveryone != (g.Name == "") {
-				t.Errorf("got %#v", g)
+				t.Errorf("grantee = %#v, want Everyone, with an empty name, exactly if the text is \"everyone\"", g)
 			}
 		}
 	})

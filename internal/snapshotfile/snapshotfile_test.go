@@ -62,7 +62,7 @@ func TestWhatIsWrittenIsRead(t *testing.T) {
 			path, provider := written(t, s)
 			info, err := os.Stat(path)
 			if err != nil || info.Mode().Perm() != 0o600 {
-				t.Errorf("mode %v, %v", info.Mode(), err)
+				t.Errorf("snapshot file mode = %v (error: %v), want 0600", info.Mode(), err)
 			}
 
 			for _, providers := range [][]string{nil, {provider},
@@ -73,12 +73,12 @@ func TestWhatIsWrittenIsRead(t *testing.T) {
 				}
 				if diff := cmp.Diff(s, got,
 					cmp.Comparer(func(a, b []byte) bool { return bytes.Equal(a, b) })); diff != "" {
-					t.Errorf("-wrote +read:\n%.2000s", diff)
+					t.Errorf("snapshot (-written +read):\n%.2000s", diff)
 				}
 			}
 
 			if err := snapshotfile.Create(t.Context(), path, by(provider), s); !fault.Is(err, fault.Conflict) {
-				t.Errorf("written over: %v", err)
+				t.Errorf("Create over an existing file: got error %v, want Conflict", err)
 			}
 		})
 	}
@@ -99,7 +99,7 @@ func TestAnyByteThatWasChangedIsFound(t *testing.T) {
 			t.Fatal(err)
 		}
 		if s, err := snapshotfile.Open(t.Context(), bad, by()); err == nil {
-			t.Errorf("%s: taken: %v", what, s.Header)
+			t.Errorf("%s: Open succeeded with the header %v, want an error", what, s.Header)
 		}
 	}
 
@@ -128,7 +128,7 @@ func TestChunksStayInTheirPlace(t *testing.T) {
 	head, chunks := split(t, path)
 	_, others := split(t, other)
 	if len(chunks) < 4 {
-		t.Fatalf("%d chunks: too few to exchange", len(chunks))
+		t.Fatalf("the file has %d chunks, want at least 4 to reorder", len(chunks))
 	}
 	n := len(chunks)
 
@@ -151,7 +151,7 @@ func TestChunksStayInTheirPlace(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, err := snapshotfile.Open(t.Context(), bad, by(provider)); !fault.Is(err, fault.Invalid) {
-			t.Errorf("chunks %s: %v, want Invalid", name, err)
+			t.Errorf("Open with altered chunks (%s): got error %v, want Invalid", name, err)
 		}
 	}
 }
@@ -183,7 +183,7 @@ func TestWithoutItsKeyItStaysShut(t *testing.T) {
 	}
 
 	if bytes.Contains(secret, []byte("n-000001")) || bytes.Contains(secret, bytes.Repeat([]byte{7}, 32)) {
-		t.Error("the file shows what it holds")
+		t.Error("the file contains a record key or the opening key in plaintext, want both encrypted")
 	}
 
 	key := strings.TrimPrefix(provider, "file://")
@@ -193,17 +193,17 @@ func TestWithoutItsKeyItStaysShut(t *testing.T) {
 
 	if _, err := snapshotfile.Open(t.Context(), path, by()); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "does not exist") {
-		t.Errorf("without its key: %v", err)
+		t.Errorf("Open without the key file: got error %v, want Unavailable with \"does not exist\"", err)
 	}
 	if _, err := snapshotfile.Open(t.Context(), path,
 		by("base64key://"+strings.Repeat("A", 43)+"=")); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("with another key: %v", err)
+		t.Errorf("Open with a different key: got error %v, want Unavailable", err)
 	}
 	if _, err := snapshotfile.Open(t.Context(), path, by(provider+".away")); err != nil {
-		t.Errorf("with its key elsewhere: %v", err)
+		t.Errorf("Open with the moved key file: got error %v, want success", err)
 	}
 	if _, err := snapshotfile.Open(t.Context(), key+".away", by()); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a file that is no snapshot: %v", err)
+		t.Errorf("Open of a file that is not a snapshot: got error %v, want Invalid", err)
 	}
 }
 
@@ -225,14 +225,14 @@ func FuzzDecode(f *testing.F) {
 		s, err := snapshotfile.Decode(bytes.NewReader(body))
 		if err != nil {
 			if fault.KindOf(err) != fault.Invalid {
-				t.Errorf("kind %v: %v", fault.KindOf(err), err)
+				t.Errorf("Decode error has kind %v, want Invalid: %v", fault.KindOf(err), err)
 			}
 			return
 		}
 
 		var again bytes.Buffer
 		if err := snapshotfile.Encode(&again, s); err != nil {
-			t.Errorf("read, and not written: %v", err)
+			t.Errorf("Encode of a decoded snapshot: got error %v, want success", err)
 		}
 	})
 }
@@ -256,7 +256,7 @@ func FuzzOpen(f *testing.F) {
 		}
 		if _, err := snapshotfile.Open(t.Context(), file,
 			by("base64key://"+strings.Repeat("A", 43)+"=")); err == nil && !bytes.Equal(content, good) {
-			t.Error("a file that nobody wrote opens")
+			t.Error("Open accepted a file that was not written with this key, want an error")
 		}
 	})
 }
@@ -277,7 +277,7 @@ func TestVersionFollowsTheFormatRecord(t *testing.T) {
 
 		got, err := snapshotfile.Open(t.Context(), path, by(provider))
 		if err != nil || !cmp.Equal(got.Entries, s.Entries) {
-			t.Errorf("%q is not read back: %v", want, err)
+			t.Errorf("file with the prefix %q: the entries were not read back unchanged (error: %v)", want, err)
 		}
 
 		openAs := func(version byte) error {
@@ -289,10 +289,10 @@ func TestVersionFollowsTheFormatRecord(t *testing.T) {
 			return err
 		}
 		if err := openAs(3 - s.Version()); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%q with the other version: %v, want Invalid", want, err)
+			t.Errorf("Open of the file %q relabeled as the other version: got error %v, want Invalid", want, err)
 		}
 		if err := openAs(3); !errors.Is(err, fileformat.ErrNewer) {
-			t.Errorf("version 3: %v, want that it is newer", err)
+			t.Errorf("Open of a version 3 file: got error %v, want ErrNewer", err)
 		}
 	}
 }

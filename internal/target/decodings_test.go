@@ -67,10 +67,10 @@ func TestRefusalNamesTheOptionThatAllowsThePath(t *testing.T) {
 		"/photos/%C1gnes/%C0%20la%20mer":   "non_utf8",
 	} {
 		if got := answerTo(filesConfig(t, "", ""), uri); !strings.Contains(got, "add "+option+" to allow_paths") {
-			t.Errorf("%s by default: %s", uri, got)
+			t.Errorf("result for %s without allow_paths = %s, want a refusal that suggests %v", uri, got, option)
 		}
 		if got := answerTo(filesConfig(t, option, ""), uri); got != "allowed" {
-			t.Errorf("%s with %s: %s", uri, option, got)
+			t.Errorf("result for %s with allow_paths [%s] = %s, want allowed", uri, option, got)
 		}
 	}
 }
@@ -114,7 +114,7 @@ func TestDenyAppliesToEveryDecoding(t *testing.T) {
 		"/%25" + strings.Repeat("25", 80) + "41": "too many ways",
 	} {
 		if got := answerTo(config, uri); !strings.Contains(got, want) {
-			t.Errorf("%s: %s, want %s", uri, got, want)
+			t.Errorf("result for %s = %s, want %s", uri, got, want)
 		}
 	}
 }
@@ -126,11 +126,11 @@ func TestLongPathMayHaveFewerDecodings(t *testing.T) {
 
 	for _, uri := range []string{nested, long + "/feature%252Flogin"} {
 		if got := answerTo(config, uri); got != "allowed" {
-			t.Errorf("a path of %d bytes: %s", len(uri), got)
+			t.Errorf("result for a path of %d bytes = %s, want allowed", len(uri), got)
 		}
 	}
 	if got := answerTo(config, long+nested); !strings.Contains(got, "too many ways") {
-		t.Errorf("a long path with many decodings: %s", got)
+		t.Errorf("result for a long path with many decodings = %s, want \"too many ways\"", got)
 	}
 }
 
@@ -140,10 +140,10 @@ func TestDecodingsStayBelowUpstreamPath(t *testing.T) {
 	fullWidthDot := "%25EF%25BC%258E"
 
 	if got := answerTo(config, "/a%2520b"); got != "allowed" {
-		t.Errorf("a file name: %s", got)
+		t.Errorf("result for a double-encoded file name = %s, want allowed", got)
 	}
 	if got := answerTo(config, "/"+fullWidthDot+fullWidthDot+"/x"); !strings.Contains(got, "route replaces") {
-		t.Errorf("full-width dots, encoded twice: %s", got)
+		t.Errorf("result for double-encoded full-width dots = %s, want a refusal with \"route replaces\"", got)
 	}
 }
 
@@ -222,12 +222,12 @@ func TestNoChainOfServersReachesDeniedPath(t *testing.T) {
 
 		allowed++
 		if found := reachesSecret(steps, uri, 6); found != "" {
-			t.Fatalf("%s is allowed, and a server may read it as %q", uri, found)
+			t.Fatalf("%s is allowed, but a server may read it as the denied path %q", uri, found)
 		}
 	}
 
 	if allowed < 50 {
-		t.Errorf("only %d paths were allowed, so the test proves little", allowed)
+		t.Errorf("allowed paths = %d, want at least 50 for the test to be meaningful", allowed)
 	}
 }
 
@@ -245,7 +245,7 @@ func FuzzDecodings(f *testing.F) {
 
 		decodings, err := parsed.Decodings(route)
 		if err != nil {
-			t.Fatalf("%q was accepted: %v", uri, err)
+			t.Fatalf("Route accepted %q, but Decodings failed: %v", uri, err)
 		}
 		for _, p := range append(decodings, parsed.Clean) {
 			if !utf8.ValidString(p) || path.Clean(p) != strings.TrimSuffix(p, "/") && p != "/" {
@@ -254,7 +254,7 @@ func FuzzDecodings(f *testing.F) {
 		}
 
 		if found := reachesSecret(steps, parsed.Raw, 5); found != "" && answerTo(config, uri) == "allowed" {
-			t.Fatalf("%q is allowed, and a server may read it as %q", uri, found)
+			t.Fatalf("%q is allowed, but a server may read it as the denied path %q", uri, found)
 		}
 	})
 }

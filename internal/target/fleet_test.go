@@ -67,14 +67,15 @@ func TestPolicyTestsTryEachServer(t *testing.T) {
 		} {
 			got := runTests(t, c, "users: {bob: {groups: [okta/dba]}}\n"+test)
 			if len(got) != 1 || (got[0] == "") != (want == "") || !strings.Contains(got[0], want) {
-				t.Errorf("%.20s: %s: %q, want %q", upstreams, test, got, want)
+				t.Errorf("upstreams %.20s: problems of %s = %q, want one containing %q (empty means it passes)",
+					upstreams, test, got, want)
 			}
 		}
 	}
 
 	c := fleetOf(t, listed, rules)
 	if got := runTests(t, c, "never: [{allow: true, server: bd-1}]"); !strings.Contains(got[0], `no server "bd-1"`) {
-		t.Errorf("an invariant for a server that is not there: %q", got)
+		t.Errorf("problems of an invariant for an unknown server = %q, want `no server \"bd-1\"`", got)
 	}
 }
 
@@ -86,7 +87,7 @@ func TestAnInvariantFindsAPersonalAccount(t *testing.T) {
 		got := runTests(t, c, "users: {ana: {subject: okta/1, claims: {unix: acosta}}}\n"+
 			"never: [{allow: true, user: ana, account: "+account+"}]")
 		if strings.HasPrefix(got[0], "allowed for okta/1") != broken {
-			t.Errorf("%s: %q", account, got)
+			t.Errorf("problems of the invariant for account %s = %q, want a violation = %v", account, got, broken)
 		}
 	}
 }

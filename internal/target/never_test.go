@@ -79,7 +79,7 @@ func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
 
 		sameOutcome := (got == "") == (want == "") && strings.HasPrefix(got, warns) == strings.HasPrefix(want, warns)
 		if !sameOutcome || !strings.Contains(got, want) {
-			t.Errorf("%s: %q, want %q", never, got, want)
+			t.Errorf("result of the invariant {%s} = %q, want %q", never, got, want)
 		}
 	}
 }

@@ -103,12 +103,13 @@ func TestSlipsAgreeWithDecisions(t *testing.T) {
 		}
 		counts[got]++
 		if matches := forbidsSome(config); got == "refused" && matches || got == "silent" && !matches {
-			t.Errorf("%s, but a request is forbidden: %v: %s\n%s", got, matches, said, strings.TrimPrefix(text, twoProviders))
+			t.Errorf("Review outcome = %s, which contradicts \"forbids some request\" = %v: %s\n%s",
+				got, matches, said, strings.TrimPrefix(text, twoProviders))
 		}
 	}
 
 	if counts["refused"] < 20 || counts["silent"] < 20 {
-		t.Errorf("too few of a kind: %v", counts)
+		t.Errorf("outcomes = %v, want at least 20 refused and 20 silent", counts)
 	}
 }
 
@@ -120,7 +121,8 @@ func TestSlipsKnowWhichMethodsProxiesRefuse(t *testing.T) {
 				`--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource) `+
 				`when { context.http.method == %q };'}`, website, fields, method))
 			if (got == "silent") != takes {
-				t.Errorf("%s with %q: %s: %s", method, fields, got, said)
+				t.Errorf("Review of a forbid for method %s on a route with %q = %s (%s), want silent only if the route serves the method",
+					method, fields, got, said)
 			}
 		}
 	}

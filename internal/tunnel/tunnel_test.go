@@ -113,7 +113,7 @@ func TestLossIsNoticedWhileTheApplicationReadsNothing(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 
 		if len(ended) == 0 {
-			t.Error("the tunnel is still open")
+			t.Error("the tunnel is still open two minutes after the WebSocket was lost, want it closed")
 			far.Close()
 		}
 	})
@@ -144,7 +144,7 @@ func TestNotesArriveInOrderAndAreCut(t *testing.T) {
 
 		got, err := io.ReadAll(user)
 		if want := "<end><" + strings.Repeat("x", 1018) + ">reply"; string(got) != want || err != nil {
-			t.Errorf("the user gets %q: %v", got, err)
+			t.Errorf("the user received %q (error: %v), want %q", got, err, want)
 		}
 		_ = user.CloseWrite()
 	})
@@ -169,26 +169,26 @@ func TestAnIdleConnectionStaysOpen(t *testing.T) {
 			go func() { _, _ = io.WriteString(from, text) }() // a failure shows in the received data
 			got := make([]byte, len(text))
 			if _, err := io.ReadFull(to, got); err != nil || string(got) != text {
-				t.Fatalf("%q arrives, want %q: %v", got, text, err)
+				t.Fatalf("received %q, want %q (error: %v)", got, text, err)
 			}
 		}
 
 		say(user, application, "question")
 		_ = user.CloseWrite()
 		if rest, err := io.ReadAll(application); len(rest) > 0 || err != nil {
-			t.Errorf("after the end, %q: %v", rest, err)
+			t.Errorf("the application read %q (error: %v) after the user's half-close, want a clean EOF", rest, err)
 		}
 
 		time.Sleep(24 * time.Hour)
 		say(application, user, "answer")
 		_ = application.CloseWrite()
 		if rest, err := io.ReadAll(user); len(rest) > 0 || err != nil {
-			t.Errorf("after the end, %q: %v", rest, err)
+			t.Errorf("the user read %q (error: %v) after the application's half-close, want a clean EOF", rest, err)
 		}
 
 		for range 2 {
 			if err := <-ended; err != nil {
-				t.Errorf("one end: %v", err)
+				t.Errorf("Run: got error %v, want nil at both ends", err)
 			}
 		}
 	})
@@ -213,7 +213,8 @@ func TestOnlyAServerResetIsPassedOn(t *testing.T) {
 
 			err := (&tunnel.Tunnel{WebSocket: ws, Conn: local}).Run()
 			if local.wasReset != want || (err == nil) != want {
-				t.Errorf("%s: reset: %t, error: %v", reason, local.wasReset, err)
+				t.Errorf("close reason %q: local connection reset = %t, Run error = %v; want a reset and no error only for ServerReset",
+					reason, local.wasReset, err)
 			}
 			time.Sleep(2 * time.Minute) // let the load balancer's goroutines exit
 		})
@@ -239,7 +240,7 @@ func TestActivityIsDataButNotKeepAlives(t *testing.T) {
 
 		time.Sleep(10*time.Minute + time.Second)
 		if err := ws.Ping(t.Context()); err != nil || activity.begun.Load() != 0 {
-			t.Errorf("%d keep-alives were reported; ping: %v", activity.begun.Load(), err)
+			t.Errorf("activity reports on an idle tunnel = %d, want 0 (ping error: %v)", activity.begun.Load(), err)
 		}
 
 		pending := func() int64 {
@@ -253,7 +254,8 @@ func TestActivityIsDataButNotKeepAlives(t *testing.T) {
 
 			_, err := io.CopyN(io.Discard, ends[1], size)
 			if after := pending(); err != nil || waiting != 1 || after != 0 {
-				t.Errorf("%s: %d operations while the receiver is slow, and %d afterward: %v", name, waiting, after, err)
+				t.Errorf("%s: pending operations = %d while the receiver is slow and %d afterward, want 1 and 0 (error: %v)",
+					name, waiting, after, err)
 			}
 		}
 	})

@@ -47,10 +47,10 @@ func TestDescribe(t *testing.T) {
 			t.Parallel()
 			got := describe(tc.last, tc.this, originOf(tc.stamp, tc.info))
 			if got != tc.want {
-				t.Errorf("got %+v, want %+v", got, tc.want)
+				t.Errorf("describe = %+v, want %+v", got, tc.want)
 			}
 			if len(got.Version) > 64 {
-				t.Errorf("%q is longer than gossip and reports allow", got.Version)
+				t.Errorf("version %q is longer than the 64 bytes that gossip and reports allow", got.Version)
 			}
 		})
 	}
@@ -61,7 +61,7 @@ func numbers(t *testing.T, release string) []int {
 	t.Helper()
 	m := regexp.MustCompile(`^(\d+)\.(\d+)(?:\.(\d+))?$`).FindStringSubmatch(release)
 	if m == nil {
-		t.Fatalf("%q is no version such as 0.2 or 0.2.1", release)
+		t.Fatalf("%q is not a version such as 0.2 or 0.2.1", release)
 	}
 	out := make([]int, 3)
 	for i := range out {
@@ -93,7 +93,7 @@ func TestConstantsFollowReleases(t *testing.T) {
 	}
 
 	if lastRelease != last {
-		t.Errorf("lastRelease is %s, and the last line of RELEASES is %s", lastRelease, last)
+		t.Errorf("lastRelease = %s, want %s as in the last line of RELEASES", lastRelease, last)
 	}
 	if this := thisRelease; this != "" && slices.Compare(numbers(t, this), numbers(t, last)) <= 0 {
 		t.Errorf("thisRelease is %s, and RELEASES already has %s: make it empty", this, last)
@@ -125,7 +125,7 @@ func TestAfterPreviousRelease(t *testing.T) {
 		"v0.6.1-0.20270104102834-52877b5f1152": false, // what release 0.7 reports
 	} {
 		if got := AfterPreviousRelease(version); got != want {
-			t.Errorf("AfterPreviousRelease(%q) = %v", version, got)
+			t.Errorf("AfterPreviousRelease(%q) = %v, want %v", version, got, want)
 		}
 	}
 }

@@ -18,12 +18,13 @@ func TestSleepEndsWithItsContext(t *testing.T) {
 		defer cancel()
 		began := time.Now()
 		if err := wait.Sleep(ctx, time.Second); err != nil || time.Since(began) != time.Second {
-			t.Errorf("after %s: %v", time.Since(began), err)
+			t.Errorf("Sleep(1s) returned after %s with error %v, want 1s and nil", time.Since(began), err)
 		}
 
 		err := wait.Sleep(ctx, time.Hour)
 		if !errors.Is(err, context.DeadlineExceeded) || time.Since(began) != 3*time.Second {
-			t.Errorf("after %s: %v", time.Since(began), err)
+			t.Errorf("Sleep(1h) returned %s after the start with error %v, want 3s and DeadlineExceeded",
+				time.Since(began), err)
 		}
 	})
 }
@@ -45,7 +46,7 @@ func TestChangesAndTicksSeesChangeDuringTurn(t *testing.T) {
 		}
 
 		if want := []time.Duration{0, 0, time.Minute}; !slices.Equal(turns, want) {
-			t.Errorf("turns at %v, want %v", turns, want)
+			t.Errorf("iterations at %v, want %v", turns, want)
 		}
 	})
 }
@@ -75,7 +76,7 @@ func TestTicks(t *testing.T) {
 			}
 
 			if !slices.Equal(got, c.want) {
-				t.Errorf("%s: turns at %v, want %v", name, got, c.want)
+				t.Errorf("%s: iterations at %v, want %v", name, got, c.want)
 			}
 		})
 	}
@@ -87,12 +88,12 @@ func TestBackoff(t *testing.T) {
 	got := []time.Duration{b.Pause(), b.Next(), b.Next(), b.Next(), b.Next(), b.Next()}
 	b.Reset()
 	if got, want := append(got, b.Next()), []time.Duration{2, 2, 4, 8, 10, 10, 2}; !slices.Equal(got, want) {
-		t.Errorf("pauses %v, want %v", got, want)
+		t.Errorf("backoff pauses = %v, want %v", got, want)
 	}
 
 	for _, d := range []time.Duration{0, 1, 2, time.Second} {
 		if got := wait.Jitter(d); got < d/2 || got > d {
-			t.Errorf("Jitter(%s) = %s", d, got)
+			t.Errorf("Jitter(%s) = %s, want between half of the argument and the argument", d, got)
 		}
 	}
 }

@@ -64,7 +64,7 @@ func TestSharedCachingRequiresPublicZone(t *testing.T) {
 				Zones: []string{"shop", "blog"}, Set: map[resource.Ref]resource.Document{doc.Ref(): doc}})
 
 			if (err != nil) != tc.refused || tc.refused && fault.CodeOf(err) != diag.ErrorZoneBounds {
-				t.Errorf("got %v, want refused: %v", err, tc.refused)
+				t.Errorf("Check: got error %v, want refused with ErrorZoneBounds = %v", err, tc.refused)
 			}
 		})
 	}

@@ -44,13 +44,13 @@ func TestEveryRouteFieldIsClassified(t *testing.T) {
 
 			id, editable := v.Type().Name()+"."+name, slices.Contains(editableFields[v.Type()], name)
 			if editable == reserved[id] {
-				t.Errorf("%s must be either in editableFields or in this test's list", id)
+				t.Errorf("%s must be in exactly one of editableFields and this test's list of reserved fields", id)
 			}
 
 			inner := fill(v.Field(i))
 			switch {
 			case editable && inner.Kind() == reflect.Map && inner.Type().Elem().Kind() != reflect.String:
-				t.Errorf("%s: checkFields does not look into maps", id)
+				t.Errorf("%s is an editable map with non-string values, which checkFields cannot inspect", id)
 			case editable && hasFields(inner.Type()):
 				walk(inner)
 			case hasFields(inner.Type()):
@@ -60,7 +60,8 @@ func TestEveryRouteFieldIsClassified(t *testing.T) {
 			var found violations
 			checkFields(&found, "", route)
 			if editable != (len(found) == 0) {
-				t.Errorf("%s: editable is %t, but the check finds %v", id, editable, found)
+				t.Errorf("%s: editable = %t, but checkFields reports %v; want violations only for a field that is not editable",
+					id, editable, found)
 			}
 			v.Field(i).SetZero()
 		}

@@ -69,10 +69,11 @@ func TestAddedProviderNamesOpenedIngresses(t *testing.T) {
 			found := sideeffect.Filter(zonecheck.Findings(narrow, wide, nil))
 			named := len(found) == 1 && strings.Contains(found[0].Text, "1 Ingress: shop/orders.")
 			if named != tc.opens || !tc.opens && len(found) > 0 {
-				t.Errorf("findings: %v", found)
+				t.Errorf("findings = %v, want one that names the Ingress only if the new provider opens it (opens = %v)",
+					found, tc.opens)
 			}
 			if got := append(zonecheck.Openings(wide, narrow), zonecheck.Openings(wide, wide)...); len(got) > 0 {
-				t.Errorf("without a new provider: %v", got)
+				t.Errorf("Openings without a new provider = %v, want none", got)
 			}
 		})
 	}
@@ -84,6 +85,6 @@ func TestReplacedProviderOpensIngresses(t *testing.T) {
 
 	got := zonecheck.Openings(withProviders(t, "[okta]", routes), withProviders(t, "[entra]", routes))
 	if len(got) != 1 || got[0].Provider != "entra" {
-		t.Errorf("Openings() = %v", got)
+		t.Errorf("Openings = %v, want one for the provider entra", got)
 	}
 }

@@ -240,7 +240,7 @@ func TestCheck(t *testing.T) {
 			err := zonecheck.Check(r)
 			if tc.field == "" {
 				if err != nil {
-					t.Fatal(err)
+					t.Fatalf("Check: got error %v, want the change permitted", err)
 				}
 				return
 			}
@@ -248,7 +248,8 @@ func TestCheck(t *testing.T) {
 			info := fault.InfoOf(err)
 			if !fault.Is(err, fault.Denied) || info.Code != diag.ErrorZoneBounds ||
 				!slices.Contains(info.Objects, diag.Field.Ref(tc.field)) || !strings.Contains(err.Error(), tc.says) {
-				t.Fatalf("got %v (%+v), want a refusal of %s that says %q", err, info, tc.field, tc.says)
+				t.Fatalf("Check: got error %v (%+v), want a refusal of the field %s that contains %q",
+					err, info, tc.field, tc.says)
 			}
 		})
 	}
@@ -289,7 +290,7 @@ func TestFindings(t *testing.T) {
 		}
 
 		if strings.Join(got, " ") != tc.want {
-			t.Errorf("%s: findings about %q, want %q", name, got, tc.want)
+			t.Errorf("%s: objects of the findings = %q, want %q", name, got, tc.want)
 		}
 	}
 }
@@ -302,7 +303,7 @@ func TestFindingsAboutCoveredNodes(t *testing.T) {
 		strings.Replace(mesh, "[okta/shop]", "[]", 1):          0,
 	} {
 		if got := zonecheck.Findings(compile(t, before), compile(t, mesh), nodes()); len(got) != want {
-			t.Errorf("got %v, want %d findings", got, want)
+			t.Errorf("Findings = %v, want %d findings", got, want)
 		}
 	}
 }
@@ -360,7 +361,7 @@ func TestInvalidDelegation(t *testing.T) {
 			_, err = resource.Compile(docs, nil)
 		}
 		if err == nil || !strings.Contains(err.Error(), tc.says) {
-			t.Errorf("%q instead of %q: got %v, want an error with %q", tc.new, tc.old, err, tc.says)
+			t.Errorf("configuration with %q instead of %q: got error %v, want one containing %q", tc.new, tc.old, err, tc.says)
 		}
 	}
 }

@@ -110,18 +110,19 @@ func TestEachServiceWrapsAndUnwraps(t *testing.T) {
 				t.Fatal(err)
 			}
 			if bytes.Contains(wrapped, key) || c.calls.Load() == 0 {
-				t.Fatalf("wrapped %x by %d calls", wrapped, c.calls.Load())
+				t.Fatalf("Encrypt returned %x after %d calls to the service, want at least one call and no plaintext in the result",
+					wrapped, c.calls.Load())
 			}
 
 			got, err := mustOpen(t, c.config, c.url).Decrypt(t.Context(), wrapped)
 			if err != nil || !bytes.Equal(got, key) {
-				t.Fatalf("unwrapped %x: %v", got, err)
+				t.Fatalf("Decrypt = %x, %v; want the original key", got, err)
 			}
 
 			damaged := bytes.Clone(wrapped)
 			damaged[len(damaged)-3] ^= 1
 			if _, err := mustOpen(t, c.config, c.url).Decrypt(t.Context(), damaged); !fault.Is(err, fault.Invalid) {
-				t.Errorf("a damaged wrap: %v: %v", fault.KindOf(err), err)
+				t.Errorf("Decrypt of a corrupted ciphertext: error kind = %v, want Invalid: %v", fault.KindOf(err), err)
 			}
 		})
 	}
@@ -136,7 +137,7 @@ func TestAnEncryptionContextIsPartOfTheWrap(t *testing.T) {
 
 	other := strings.Replace(c.url, "context_mesh=test", "context_mesh=other", 1)
 	if _, err := mustOpen(t, c.config, other).Decrypt(t.Context(), wrapped); !fault.Is(err, fault.Invalid) {
-		t.Errorf("it opens in another context: %v", err)
+		t.Errorf("Decrypt with a different encryption context: got error %v, want Invalid", err)
 	}
 }
 
@@ -159,18 +160,18 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 				t.Helper()
 				for _, err := range errs {
 					if !fault.Is(err, kind) {
-						t.Errorf("%s: %v, want %v: %v", what, fault.KindOf(err), kind, err)
+						t.Errorf("%s: error kind = %v, want %v: %v", what, fault.KindOf(err), kind, err)
 						continue
 					}
 					text := err.Error()
 					for _, secret := range []string{c.secret, string(key), base64.StdEncoding.EncodeToString(key),
 						base64.RawURLEncoding.EncodeToString(key), hex.EncodeToString(key)} {
 						if strings.Contains(text, secret) {
-							t.Errorf("%s: the error quotes %s: %s", what, secret, text)
+							t.Errorf("%s: the error leaks the secret %s: %s", what, secret, text)
 						}
 					}
 					if len(text) > 1000 || strings.Contains(text, "\n") {
-						t.Errorf("%s: the error is long: %q", what, text)
+						t.Errorf("%s: error = %q, want one line of at most 1,000 bytes", what, text)
 					}
 				}
 			}
@@ -208,7 +209,8 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 			_, err = mustOpen(t, short, c.url).Decrypt(t.Context(), wrapped)
 			want("it hangs", fault.Unavailable, err)
 			if len(held) != 0 {
-				t.Errorf("who waits for an hour came back before who waits for 200 ms: %v", <-held)
+				t.Errorf("the call with a one-hour timeout returned before the call with a 200 ms timeout, want it still waiting: %v",
+					<-held)
 			}
 
 			cancel()
@@ -217,7 +219,7 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 			c.hang.Store(false)
 			_, err = mustOpen(t, c.config, c.other).Encrypt(t.Context(), key)
 			if !fault.Is(err, fault.NotFound) && !fault.Is(err, fault.Invalid) {
-				t.Errorf("another key: %v: %v", fault.KindOf(err), err)
+				t.Errorf("Encrypt with a missing key: error kind = %v, want NotFound or Invalid: %v", fault.KindOf(err), err)
 			}
 
 			c.denied()
@@ -257,7 +259,8 @@ func TestUnreachableServiceIsRetryable(t *testing.T) {
 			config.Transport = nobody
 		}
 		if _, err := mustOpen(t, config, raw).Decrypt(t.Context(), []byte("x")); !fault.Is(err, fault.Unavailable) {
-			t.Errorf("%s: %v: %v", name, fault.KindOf(err), err)
+			t.Errorf("%s: Decrypt with an unreachable service: error kind = %v, want Unavailable: %v",
+				name, fault.KindOf(err), err)
 		}
 	}
 	all["gcp"].hang.Store(true)
@@ -280,14 +283,14 @@ func TestInvalidURLsAreRejected(t *testing.T) {
 	} {
 		if _, err := open(t, kms.Config{GCP: all["gcp"].config.GCP}, tc.url); !fault.Is(err, fault.Invalid) ||
 			!strings.Contains(err.Error(), tc.wantText) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want Invalid containing %q", name, err, tc.wantText)
 		}
 	}
 
 	t.Setenv("VAULT_ADDR", "")
 	if _, err := open(t, kms.Config{}, "hashivault://mesh"); !fault.Is(err, fault.Invalid) ||
 		!strings.Contains(err.Error(), "VAULT_ADDR") {
-		t.Errorf("vault nowhere: %v", err)
+		t.Errorf("open a Vault key without VAULT_ADDR: got error %v, want Invalid naming VAULT_ADDR", err)
 	}
 }
 
@@ -319,7 +322,8 @@ func TestDataKeyIsSentOnlyOverTLS(t *testing.T) {
 		_, err := mustOpen(t, kms.Config{Timeout: patience, Transport: spy}, raw).Encrypt(t.Context(),
 			make([]byte, 32))
 		if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), "https") || sent {
-			t.Errorf("%s: sent %v: %v", name, sent, err)
+			t.Errorf("%s: Encrypt over plain HTTP: request sent = %v, error %v; want nothing sent and an Invalid error that mentions https",
+				name, sent, err)
 		}
 	}
 }
@@ -332,7 +336,7 @@ func TestNoRequestsBeforeURLIsOpened(t *testing.T) {
 
 	for name, c := range all {
 		if c.calls.Load() != 0 {
-			t.Errorf("%s was asked", name)
+			t.Errorf("%s received a request before any URL was opened, want none", name)
 		}
 	}
 }

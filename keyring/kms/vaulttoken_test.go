@@ -57,10 +57,11 @@ func TestRenewVaultToken(t *testing.T) {
 		server.Close()
 
 		if left.Seconds() != tc.left || lifetime.Seconds() != tc.lifetime || (err != nil) != tc.fails {
-			t.Errorf("%s: %v of %v left, error: %v", name, left, lifetime, err)
+			t.Errorf("%s: RenewVaultToken = %v left of %v, error %v; want %v s left of %v s, error = %v",
+				name, left, lifetime, err, tc.left, tc.lifetime, tc.fails)
 		}
 		if err != nil && strings.Contains(err.Error(), token) {
-			t.Errorf("%s: the error quotes the token: %v", name, err)
+			t.Errorf("%s: the error leaks the token: %v", name, err)
 		}
 	}
 }

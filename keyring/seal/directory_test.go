@@ -59,7 +59,7 @@ func TestDirectoryReopens(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got, err := again.Open(sealed, []byte("raft/1")); err != nil || string(got) != "the log" {
-				t.Errorf("opened %q: %v", got, err)
+				t.Errorf("Open after reopening the directory = %q, %v; want \"the log\"", got, err)
 			}
 		})
 	}
@@ -72,27 +72,27 @@ func TestSealedDataOpensOnlyAsItWasSealed(t *testing.T) {
 
 	sealed, err := s.Seal(plaintext, context)
 	if err != nil || len(sealed) != len(plaintext)+seal.Overhead || bytes.Contains(sealed, plaintext) {
-		t.Fatalf("sealed %x: %v", sealed, err)
+		t.Fatalf("Seal = %x, %v; want a ciphertext that hides the plaintext and is Overhead bytes longer", sealed, err)
 	}
 	if twice, _ := s.Seal(plaintext, context); bytes.Equal(twice, sealed) {
-		t.Error("the nonce repeats")
+		t.Error("sealing the same plaintext twice gave the same ciphertext, want a fresh nonce")
 	}
 
 	if _, err := other.Open(sealed, context); !fault.Is(err, fault.Internal) {
-		t.Errorf("another directory's key opens it: %v", err)
+		t.Errorf("Open with another directory's key: got error %v, want Internal", err)
 	}
 	if _, err := s.Open(sealed, []byte("raft/2")); !fault.Is(err, fault.Internal) {
-		t.Errorf("it opens in another place: %v", err)
+		t.Errorf("Open with a different context: got error %v, want Internal", err)
 	}
 
 	for i := range sealed {
 		damaged := bytes.Clone(sealed)
 		damaged[i] ^= 1
 		if _, err := s.Open(damaged, context); err == nil {
-			t.Errorf("it opens with byte %d damaged", i)
+			t.Errorf("Open succeeded with byte %d corrupted, want an error", i)
 		}
 		if _, err := s.Open(sealed[:i], context); err == nil {
-			t.Errorf("it opens cut to %d bytes", i)
+			t.Errorf("Open succeeded on a ciphertext truncated to %d bytes, want an error", i)
 		}
 	}
 }
@@ -121,13 +121,13 @@ func TestCreateRefuses(t *testing.T) {
 
 			_, err := seal.Create(t.Context(), dir, tc.urls)
 			if !fault.Is(err, tc.want) {
-				t.Fatalf("%v: %v", fault.KindOf(err), err)
+				t.Fatalf("Create error kind = %v, want %v: %v", fault.KindOf(err), tc.want, err)
 			}
 			if strings.Contains(err.Error(), "c2VjcmV0c2Vj") {
-				t.Errorf("the error quotes the key: %v", err)
+				t.Errorf("the error leaks the key: %v", err)
 			}
 			if _, err := os.Stat(filepath.Join(dir, seal.FileName)); err == nil {
-				t.Error("it wrote seal.json all the same")
+				t.Error("seal.json exists after a failed Create, want no file")
 			}
 		})
 	}
@@ -138,7 +138,7 @@ func TestSealedDirectoryIsNotResealed(t *testing.T) {
 	dir := t.TempDir()
 	create(t, dir, "file://seal.key")
 	if _, err := seal.Create(t.Context(), dir, []string{"file://seal.key"}); !fault.Is(err, fault.Conflict) {
-		t.Errorf("got %v", err)
+		t.Errorf("Create on a sealed directory: got error %v, want Conflict", err)
 	}
 }
 
@@ -198,7 +198,7 @@ func TestOpenRefuses(t *testing.T) {
 
 			_, err := seal.Open(t.Context(), dir, nil)
 			if !fault.Is(err, tc.want) || !strings.Contains(err.Error(), tc.wantText) {
-				t.Errorf("%v: %v", fault.KindOf(err), err)
+				t.Errorf("Open returned %v error %v, want %v containing %q", fault.KindOf(err), err, tc.want, tc.wantText)
 			}
 		})
 	}
@@ -214,20 +214,20 @@ func TestNoSecretIsStoredInPlaintext(t *testing.T) {
 		t.Fatal(err)
 	}
 	if strings.Contains(string(stored), strings.TrimPrefix(base64Key(7), "base64key://")) {
-		t.Errorf("seal.json holds the configured key: %s", stored)
+		t.Errorf("seal.json contains the configured key in plaintext: %s", stored)
 	}
 
 	for _, name := range []string{seal.FileName, "seal.key"} {
 		if info, err := os.Stat(filepath.Join(dir, name)); err != nil || info.Mode().Perm() != 0o600 {
-			t.Errorf("%s: %v, %v", name, info.Mode(), err)
+			t.Errorf("mode of %s = %v (error %v), want 0600", name, info.Mode(), err)
 		}
 	}
 
 	if _, err := seal.Open(t.Context(), dir, []string{base64Key(8)}); err != nil {
-		t.Errorf("the key file no longer opens it: %v", err)
+		t.Errorf("Open with the key file and a wrong configured key: got error %v, want nil", err)
 	}
 	if out := fmt.Sprintf("%v %s", s, s); out != "sealer sealer" {
-		t.Errorf("it prints %s", out)
+		t.Errorf("formatted sealer = %q, want \"sealer sealer\"", out)
 	}
 }
 
@@ -247,7 +247,7 @@ func FuzzOpen(f *testing.F) {
 	f.Add(make([]byte, 64))
 	f.Fuzz(func(t *testing.T, in []byte) {
 		if got, err := s.Open(in, nil); err == nil && !bytes.Equal(in, good) {
-			t.Fatalf("a forgery opens to %q", got)
+			t.Fatalf("Open accepted a forged ciphertext and returned %q, want an error", got)
 		}
 	})
 }

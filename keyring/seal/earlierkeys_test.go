@@ -44,10 +44,12 @@ func TestEarlierKeys(t *testing.T) {
 	for i, old := range keys {
 		for j, secret := range secrets {
 			if got := opens(old, secret); got != (j <= i) || !opens(key, secret) {
-				t.Errorf("%v opens a secret of version %d: %t, or the newest key does not", old, secret.Version, got)
+				t.Errorf("key %v opens a secret of version %d = %t; want true only up to the key's own version, and the newest key to open every secret",
+					old, secret.Version, got)
 			}
 			if j > i && opens(old.WithEarlierKeys(group), secret) {
-				t.Errorf("%v opens a secret of version %d with the newest record", old, secret.Version)
+				t.Errorf("old key %v opens the later secret of version %d by using the newest group record, want an error",
+					old, secret.Version)
 			}
 		}
 	}
@@ -59,10 +61,10 @@ func TestEarlierKeys(t *testing.T) {
 	next, err = seal.KeepEarlierKeys(next, nextKey, key.WithEarlierKeys(group))
 	check(err)
 	if len(next.EarlierKeys) != 3 || !opens(nextKey.WithEarlierKeys(next), secrets[1]) {
-		t.Errorf("%d earlier keys, want the 3 that are whole", len(next.EarlierKeys))
+		t.Errorf("group has %d earlier keys, want the 3 intact ones, which still open their secrets", len(next.EarlierKeys))
 	}
 
 	if _, err := seal.KeepEarlierKeys(group, key, nextKey); err == nil {
-		t.Error("a later key was encrypted with an earlier one")
+		t.Error("KeepEarlierKeys encrypted a later key with an earlier one, want an error")
 	}
 }

@@ -67,7 +67,7 @@ func TestOnlyGroupMembersCanDecrypt(t *testing.T) {
 	for _, member := range []string{"a", "b"} {
 		opened := mustOpenRecipientGroup(t, aud, member, keys[member])
 		if got, err := seal.OpenSecret(opened, secret); err != nil || string(got) != "hunter2" {
-			t.Errorf("%s opens %q: %v", member, got, err)
+			t.Errorf("OpenSecret as member %s = %q, %v; want \"hunter2\"", member, got, err)
 		}
 	}
 
@@ -102,7 +102,7 @@ func TestOnlyGroupMembersCanDecrypt(t *testing.T) {
 		},
 	} {
 		if _, err := try(); err == nil {
-			t.Errorf("%s: it opens", name)
+			t.Errorf("%s: OpenRecipientGroup succeeded, want an error", name)
 		}
 	}
 }
@@ -132,23 +132,24 @@ func TestAMemberIsAdded(t *testing.T) {
 	secret := mustSeal(t, key, "x", "v")
 	if got, err := seal.OpenSecret(mustOpenRecipientGroup(t, more, "c", keys["c"]), secret); err != nil ||
 		string(got) != "v" {
-		t.Errorf("c opens %q: %v", got, err)
+		t.Errorf("OpenSecret as the new member c = %q, %v; want \"v\"", got, err)
 	}
 	if len(more.Wraps) != 3 || more.Version != 1 || !seal.IsMember(more, "c") {
-		t.Errorf("%d wraps, version %d", len(more.Wraps), more.Version)
+		t.Errorf("group has %d wraps at version %d, want 3 wraps at version 1 with c as a member",
+			len(more.Wraps), more.Version)
 	}
 	if diff := cmp.Diff(before, aud); diff != "" {
-		t.Errorf("the group that was given changed: %s", diff)
+		t.Errorf("AddMember modified its input group (-want +got):\n%s", diff)
 	}
 
 	renewed := sealingKey(t)
 	again, err := seal.AddMember(more, key, "c", renewed.PublicKey())
 	if err != nil || len(again.Wraps) != 3 {
-		t.Fatalf("%d wraps: %v", len(again.Wraps), err)
+		t.Fatalf("adding c again with a new key: %d wraps, error %v; want 3 wraps", len(again.Wraps), err)
 	}
 	mustOpenRecipientGroup(t, again, "c", renewed)
 	if _, err := seal.OpenRecipientGroup(again, "c", keys["c"]); err == nil {
-		t.Error("c's old sealing key still opens it")
+		t.Error("c's replaced sealing key still opens the group, want an error")
 	}
 }
 
@@ -167,27 +168,28 @@ func TestRemovedMemberCannotDecryptAfterRotation(t *testing.T) {
 	}
 
 	if next.Version != 2 || resealed.Version != 2 {
-		t.Errorf("group %d, secret %d, want 2", next.Version, resealed.Version)
+		t.Errorf("after the rotation, group version = %d and secret version = %d, want 2 for both",
+			next.Version, resealed.Version)
 	}
 	if got, err := seal.OpenSecret(mustOpenRecipientGroup(t, next, "a", keys["a"]), resealed); err != nil ||
 		string(got) != "v" {
-		t.Errorf("a opens %q: %v", got, err)
+		t.Errorf("OpenSecret as the remaining member a = %q, %v; want \"v\"", got, err)
 	}
 
 	if _, err := seal.OpenRecipientGroup(next, "b", keys["b"]); !fault.Is(err, fault.Denied) {
-		t.Errorf("b: %v", err)
+		t.Errorf("OpenRecipientGroup as the removed member b: got error %v, want Denied", err)
 	}
 	if _, err := seal.OpenSecret(key, resealed); !fault.Is(err, fault.Conflict) {
-		t.Errorf("the old key: %v", err)
+		t.Errorf("OpenSecret with the old group key: got error %v, want Conflict", err)
 	}
 
 	forged := resealed
 	forged.Version = 1
 	if _, err := seal.OpenSecret(key, forged); err == nil {
-		t.Error("the old key opens the new secret under the old version")
+		t.Error("the old key opens the resealed secret when its version is forged, want an error")
 	}
 	if _, err := seal.AddMember(next, key, "c", keys["c"].PublicKey()); !fault.Is(err, fault.Conflict) {
-		t.Errorf("the old key was wrapped into the new version: %v", err)
+		t.Errorf("AddMember with the old group key: got error %v, want Conflict", err)
 	}
 }
 
@@ -208,15 +210,15 @@ func TestSecretIsBoundToNameGroupAndVersion(t *testing.T) {
 		s := good
 		change(&s)
 		if _, err := seal.OpenSecret(key, s); err == nil {
-			t.Errorf("%s changed: it opens", name)
+			t.Errorf("OpenSecret succeeded on a tampered secret (%s), want an error", name)
 		}
 	}
 
 	if _, err := seal.OpenSecret(otherKey, good); err == nil {
-		t.Error("another mesh's key opens it")
+		t.Error("OpenSecret with another mesh's group key succeeded, want an error")
 	}
 	if _, err := seal.OpenSecret(seal.GroupKey{}, keyring.Secret{}); err == nil {
-		t.Error("none of the key providers opens it")
+		t.Error("OpenSecret with a zero key and an empty secret succeeded, want an error")
 	}
 }
 
@@ -275,7 +277,7 @@ func TestSealingRefuses(t *testing.T) {
 		},
 	} {
 		if err := try(); err == nil {
-			t.Errorf("%s: accepted", name)
+			t.Errorf("%s: the operation succeeded, want an error", name)
 		}
 	}
 }
@@ -289,10 +291,10 @@ func TestAWrapOpensForItsPurposeOnly(t *testing.T) {
 	}
 
 	if got, err := seal.UnwrapFrom(k, []byte("gossip keys"), wrapped); err != nil || string(got) != "v" {
-		t.Errorf("opened %q: %v", got, err)
+		t.Errorf("UnwrapFrom = %q, %v; want \"v\"", got, err)
 	}
 	if _, err := seal.UnwrapFrom(k, []byte("audience key"), wrapped); !fault.Is(err, fault.Denied) {
-		t.Errorf("another purpose: %v", err)
+		t.Errorf("UnwrapFrom with a different purpose: got error %v, want Denied", err)
 	}
 
 	stored, err := k.Bytes()
@@ -304,11 +306,11 @@ func TestAWrapOpensForItsPurposeOnly(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := seal.UnwrapFrom(back, []byte("gossip keys"), wrapped); err != nil || string(got) != "v" {
-		t.Errorf("after a restart: %q: %v", got, err)
+		t.Errorf("UnwrapFrom with the serialized and parsed key = %q, %v; want \"v\"", got, err)
 	}
 
 	if _, err := seal.ParseSealingKey(stored[:31]); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a cut key: %v", err)
+		t.Errorf("ParseSealingKey of a truncated key: got error %v, want Invalid", err)
 	}
 }
 
@@ -334,7 +336,7 @@ func TestKeysAreRedactedWhenPrinted(t *testing.T) {
 	for _, leak := range []string{fmt.Sprintf("%x", priv[:6]), strings.Trim(fmt.Sprint(priv[:6]), "[]"),
 		"[]byte"} {
 		if strings.Contains(out, leak) {
-			t.Errorf("%q leaks: %s", leak, out)
+			t.Errorf("formatted output leaks key material %q: %s", leak, out)
 		}
 	}
 }
@@ -354,7 +356,7 @@ func FuzzUnwrapFrom(f *testing.F) {
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, in []byte) {
 		if _, err := seal.UnwrapFrom(k, []byte("j"), in); err == nil {
-			t.Fatal("it opens for another purpose")
+			t.Fatal("UnwrapFrom succeeded with a different purpose, want an error")
 		}
 	})
 }

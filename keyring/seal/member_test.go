@@ -20,7 +20,7 @@ func TestAMemberOpensTheSecretsOfASnapshot(t *testing.T) {
 
 	if got, err := (seal.Member{Node: "a", Key: keys["a"]}).Open(s, aud.Name, "okta-client"); err != nil ||
 		string(got) != "hunter2" {
-		t.Errorf("a opens %q: %v", got, err)
+		t.Errorf("Open as member a = %q, %v; want \"hunter2\"", got, err)
 	}
 
 	for name, tc := range map[string]struct {
@@ -34,12 +34,12 @@ func TestAMemberOpensTheSecretsOfASnapshot(t *testing.T) {
 			"okta-client", fault.NotFound},
 	} {
 		if _, err := tc.member.Open(s, tc.group, tc.secret); !fault.Is(err, tc.want) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Open returned error %v, want kind %v", name, err, tc.want)
 		}
 	}
 
 	if key.RecipientGroup() != keyring.GroupProxies || key.Version() != 1 {
-		t.Errorf("the key is %s", key)
+		t.Errorf("group key = %s, want version 1 of the proxies group", key)
 	}
 }
 
@@ -47,7 +47,7 @@ func TestAssertionGroupNameCoversEverySelector(t *testing.T) {
 	t.Parallel()
 	for selector, want := range map[string]string{"": "assert/eu-west/_", "x=y": "assert/eu-west/x=y"} {
 		if got := keyring.AssertionGroup("eu-west", selector); got != want {
-			t.Errorf("selector %q: %s", selector, got)
+			t.Errorf("AssertionGroup with selector %q = %s, want %v", selector, got, want)
 		}
 	}
 }

@@ -50,13 +50,13 @@ func TestMovedDirectoryOpensAndRotates(t *testing.T) {
 			d.opens()
 			d.opens(seal.KeyFileURL(filepath.Join(old, keyFile))) // node.yaml still has the old path
 			if wraps := must.Get(d.Wraps(t.Context())); len(wraps) != 1 || wraps[0].Err != nil {
-				t.Errorf("wraps: %v", wraps)
+				t.Errorf("Wraps after the move = %v, want one wrap without an error", wraps)
 			}
 
 			must.Get(d.Rotate(t.Context(), nil))
 			d.opens()
 			if bytes.Equal(key, d.read(keyFile)) {
-				t.Errorf("%s has the same key after a rotation", keyFile)
+				t.Errorf("key file %s is unchanged after a rotation, want a new key", keyFile)
 			}
 		}
 	}
@@ -89,7 +89,7 @@ func TestExternalKeyFileIsReplacedOnlyIfItMoved(t *testing.T) {
 	stray := filepath.Join(d.Path, "seal.key")
 	must.Do(t, os.WriteFile(stray, must.Get(os.ReadFile(before)), 0o600))
 	if got := d.opens().KeyProvider(); got != seal.KeyFileURL(before) {
-		t.Errorf("opened by %s, want the external key file", got)
+		t.Errorf("the directory was opened by key provider %s, want the external key file", got)
 	}
 
 	must.Do(t, os.Remove(stray))
@@ -104,7 +104,7 @@ func TestRelocateWritesOnlyAfterAMove(t *testing.T) {
 	before := must.Get(os.Stat(path))
 	must.Do(t, d.Relocate(t.Context()))
 	if !os.SameFile(before, must.Get(os.Stat(path))) {
-		t.Error("seal.json was replaced without a move")
+		t.Error("Relocate replaced seal.json although the directory did not move, want it untouched")
 	}
 
 	d.move()

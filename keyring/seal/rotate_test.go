@@ -50,11 +50,11 @@ func (d *sealedDir) opens(urls ...string) *seal.Sealer {
 	again.URLs = urls
 	s, err := again.Open(d.t.Context())
 	if err != nil {
-		d.t.Fatalf("it does not open: %v", err)
+		d.t.Fatalf("open the sealed directory: %v", err)
 	}
 
 	if got, err := s.Open(d.sealed, []byte("raft/1")); err != nil || string(got) != "the log" {
-		d.t.Fatalf("it opens to another data key: %q, %v", got, err)
+		d.t.Fatalf("decrypt the sample after reopening = %q, %v; want \"the log\" (the data key must not change)", got, err)
 	}
 	return s
 }
@@ -115,17 +115,17 @@ func TestRotationCreatesNewKeyAndKeepsDataKey(t *testing.T) {
 
 	d.opens()
 	if bytes.Equal(d.read("seal.key"), key) {
-		t.Error("the key is the old one")
+		t.Error("seal.key is unchanged after the rotation, want a new key")
 	}
 	if diff := cmp.Diff([]string{seal.FileName, "seal.key"}, d.files()); diff != "" {
-		t.Errorf("left behind: %s", diff)
+		t.Errorf("files after the rotation mismatch (-want +got):\n%s", diff)
 	}
 
 	if err := os.WriteFile(path, key, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := d.Open(t.Context()); !fault.Is(err, fault.Invalid) {
-		t.Errorf("the old key still opens it: %v", err)
+		t.Errorf("Open with the old key: got error %v, want Invalid", err)
 	}
 
 	if err := os.WriteFile(filepath.Join(d.Path, seal.FileName), stored, 0o600); err != nil {
@@ -160,18 +160,18 @@ func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
 			d.opens(urls...)
 		}
 		if got := d.wraps(); len(got) != len(step.to) {
-			t.Errorf("%s: wraps %v", step.name, got)
+			t.Errorf("%s: wraps = %v, want %d", step.name, got, len(step.to))
 		}
 		for _, name := range step.gone {
 			if slices.Contains(d.files(), name) {
-				t.Errorf("%s: %s is still there", step.name, name)
+				t.Errorf("%s: file %s still exists, want it removed", step.name, name)
 			}
 		}
 		d.URLs = step.to
 	}
 
 	if _, err := os.Stat(strings.TrimPrefix(elsewhere, "file://")); err != nil {
-		t.Errorf("a key file outside of the directory was removed: others may need it: %v", err)
+		t.Errorf("the key file outside the directory was removed, want it kept because others may need it: %v", err)
 	}
 }
 
@@ -200,7 +200,7 @@ func TestEachOfSeveralKeyProvidersOpens(t *testing.T) {
 			}
 			want := strings.SplitAfter(urls[alone], "base64key://")[0]
 			if got := d.opens(configured...).KeyProvider(); got != want {
-				t.Errorf("made in order %v: %s opened it, want %s", order, got, want)
+				t.Errorf("key providers in order %v: opened by %s, want %s", order, got, want)
 			}
 		}
 	}
@@ -209,7 +209,7 @@ func TestEachOfSeveralKeyProvidersOpens(t *testing.T) {
 func TestRotationByRootKeepsFileOwner(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {
-		t.Skip("only root can give files away")
+		t.Skip("only root can change the owner of files")
 	}
 
 	d := newSealedDir(t, "file://seal.key")
@@ -229,7 +229,7 @@ func TestRotationByRootKeepsFileOwner(t *testing.T) {
 			t.Fatal(err)
 		}
 		if owner := info.Sys().(*syscall.Stat_t); owner.Uid != 12345 || owner.Gid != 12346 {
-			t.Errorf("%s belongs to %d:%d", name, owner.Uid, owner.Gid)
+			t.Errorf("owner of %s = %d:%d, want 12345:12346", name, owner.Uid, owner.Gid)
 		}
 	}
 }
@@ -270,14 +270,14 @@ func TestAFailedRotationChangesNothing(t *testing.T) {
 
 			key, stored, files := d.read("seal.key"), d.read(seal.FileName), d.files()
 			if _, err := d.Rotate(t.Context(), tc.to); !fault.Is(err, tc.want) {
-				t.Fatalf("%v: %v", fault.KindOf(err), err)
+				t.Fatalf("Rotate error kind = %v, want %v: %v", fault.KindOf(err), tc.want, err)
 			}
 
 			if !bytes.Equal(key, d.read("seal.key")) || !bytes.Equal(stored, d.read(seal.FileName)) {
-				t.Error("the seal changed")
+				t.Error("seal.key or seal.json changed in a failed rotation, want both unchanged")
 			}
 			if diff := cmp.Diff(files, d.files()); diff != "" {
-				t.Errorf("left behind: %s", diff)
+				t.Errorf("files after the failed rotation mismatch (-want +got):\n%s", diff)
 			}
 		})
 	}
@@ -291,12 +291,12 @@ func TestServiceURLContainsNoCredentials(t *testing.T) {
 		"broken://%zzhunter2", "rot13://ana:hunter2@k", "broken"} {
 		err := d.ValidURL(raw)
 		if !fault.Is(err, fault.Invalid) || strings.Contains(err.Error(), "hunter2") {
-			t.Errorf("%s: %v", raw, err)
+			t.Errorf("ValidURL(%s) = %v, want Invalid without the password", raw, err)
 		}
 		d.URLs = []string{raw}
 		if _, err := d.Create(t.Context()); !fault.Is(err, fault.Invalid) ||
 			strings.Contains(err.Error(), "hunter2") {
-			t.Errorf("%s: create: %v", raw, err)
+			t.Errorf("Create with URL %s: got error %v, want Invalid without the password", raw, err)
 		}
 	}
 
@@ -314,10 +314,10 @@ func TestADirectoryThatDoesNotOpenIsNotRotated(t *testing.T) {
 	}
 
 	if _, err := d.Rotate(t.Context(), nil); !fault.Is(err, fault.Invalid) {
-		t.Errorf("%v", err)
+		t.Errorf("Rotate with the wrong key file: got error %v, want Invalid", err)
 	}
 	if !bytes.Equal(stored, d.read(seal.FileName)) {
-		t.Error("seal.json changed")
+		t.Error("seal.json changed in a failed rotation, want it unchanged")
 	}
 }
 
@@ -329,7 +329,7 @@ func TestRotationsAreSerialized(t *testing.T) {
 	inside := seal.At(d.Directory, func(string) {
 		once.Do(func() {
 			if _, err := d.Rotate(t.Context(), nil); !fault.Is(err, fault.Conflict) {
-				t.Errorf("a second rotation during the first: %v", err)
+				t.Errorf("second rotation during the first: got error %v, want Conflict", err)
 			}
 		})
 	})
@@ -383,7 +383,7 @@ const killedEnv = "IAPMESH_TEST_KILLED_ROTATION"
 func TestKilledRotationChild(t *testing.T) {
 	text := os.Getenv(killedEnv)
 	if text == "" {
-		t.Skip("TestARotationSurvivesBeingKilledAnywhere runs this in a process of its own")
+		t.Skip("this helper runs only as a child process of TestRotationSurvivesKillAtEveryStep")
 	}
 
 	var k killed
@@ -426,7 +426,7 @@ func TestARotationSurvivesBeingKilledAnywhere(t *testing.T) {
 				t.Fatal(err)
 			}
 			if len(steps) < 2 {
-				t.Fatalf("steps %v: too few to be the whole", steps)
+				t.Fatalf("rotation steps = %v, want at least 2", steps)
 			}
 
 			for i, step := range steps {
@@ -448,15 +448,15 @@ func TestARotationSurvivesBeingKilledAnywhere(t *testing.T) {
 				}
 
 				if _, err := d.Rotate(t.Context(), tc.to); err != nil {
-					t.Fatalf("killed at %q: the next rotation: %v", step, err)
+					t.Fatalf("after a kill at step %q, the next rotation failed: %v", step, err)
 				}
 				d.opens(tc.to...)
 				if got := d.wraps(); len(got) != len(tc.to) {
-					t.Errorf("killed at %q: wraps %v", step, got)
+					t.Errorf("after a kill at step %q, wraps = %v, want %d", step, got, len(tc.to))
 				}
 				files := slices.DeleteFunc(d.files(), func(f string) bool { return f == stale })
 				if diff := cmp.Diff(tc.files, files); diff != "" {
-					t.Errorf("killed at %q: left behind: %s", step, diff)
+					t.Errorf("after a kill at step %q, files mismatch (-want +got):\n%s", step, diff)
 				}
 			}
 		})
@@ -488,7 +488,7 @@ func (d *sealedDir) rotateAndBeKilledOrNot(k killed) bool {
 		return true
 	}
 	if !strings.Contains(string(out), "it was not killed: <nil>") {
-		d.t.Fatalf("the rotation to be killed: %v: %s", err, out)
+		d.t.Fatalf("the child process failed without being killed: %v: %s", err, out)
 	}
 	return false
 }
@@ -515,7 +515,7 @@ func FuzzFile(f *testing.F) {
 		}
 		twice, err := seal.ParseFile(once)
 		if err != nil || !bytes.Equal(once, twice) {
-			t.Fatalf("written %s, read and written again %s: %v", once, twice, err)
+			t.Fatalf("seal.json encoded as %s, then after parsing as %s (error %v); want identical output", once, twice, err)
 		}
 	})
 }

@@ -32,7 +32,7 @@ func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := seal.OpenSecret(opened, secret); err != nil || string(got) != "seed" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("OpenSecret with the group key from the snapshot = %q, %v; want \"seed\"", got, err)
 	}
 
 	for name, err := range map[string]error{
@@ -42,15 +42,15 @@ func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
 		"a member's key":  second(seal.OpenFromSnapshot(member, "control", a.Version, wrapped)),
 	} {
 		if !fault.Is(err, fault.Denied) {
-			t.Errorf("%s: %v, want Denied", name, err)
+			t.Errorf("%s: OpenFromSnapshot returned error %v, want Denied", name, err)
 		}
 	}
 
 	if _, err := seal.WrapForSnapshot(key, []byte("short")); !fault.Is(err, fault.Invalid) {
-		t.Errorf("an opening key that is none: %v", err)
+		t.Errorf("WrapForSnapshot with a malformed public key: got error %v, want Invalid", err)
 	}
 	if _, err := seal.WrapForSnapshot(seal.GroupKey{}, opening.PublicKey()); !fault.Is(err, fault.Internal) {
-		t.Errorf("no key: %v", err)
+		t.Errorf("WrapForSnapshot with a zero group key: got error %v, want Internal", err)
 	}
 }
 

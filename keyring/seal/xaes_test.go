@@ -28,12 +28,12 @@ func TestXAESFollowsItsSpecification(t *testing.T) {
 			nonce := []byte("ABCDEFGHIJKLMNOPQRSTUVWX")
 			got := x.sealTo(nil, nonce, []byte("XAES-256-GCM"), []byte(tc.aad))
 			if hex.EncodeToString(got) != tc.want {
-				t.Errorf("sealed to %x, want %s", got, tc.want)
+				t.Errorf("sealTo = %x, want %s", got, tc.want)
 			}
 
 			back, err := x.openTo(nil, nonce, got, []byte(tc.aad))
 			if err != nil || string(back) != "XAES-256-GCM" {
-				t.Errorf("opened %q: %v", back, err)
+				t.Errorf("openTo = %q, %v; want the original plaintext", back, err)
 			}
 		})
 	}

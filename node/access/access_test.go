@@ -187,7 +187,8 @@ func TestWhoMayOpenARoute(t *testing.T) {
 	resp := m.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 1})
 	if resp.Allowed != 2 || resp.Counted != 3 || len(resp.Users) != 1 || resp.Users[0].Email != "bob@example.com" ||
 		len(resp.Terms) != 3 || !resp.Terms[0].Deny || !resp.Since.AsTime().Equal(now.AddDate(0, 0, -30)) {
-		t.Errorf("%v", resp)
+		t.Errorf("ListAccess = %v, want 2 of 3 users allowed, only bob listed, 3 terms with the deny first, and Since 30 days ago",
+			resp)
 	}
 }
 
@@ -208,7 +209,7 @@ func TestAccessIsNotGuessed(t *testing.T) {
 	} {
 		_, err := m.server().ListAccess(t.Context(), tc.req)
 		if !fault.Is(err, tc.kind) || !strings.Contains(err.Error(), tc.says) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: ListAccess returned error %v, want kind %v containing %q", name, err, tc.kind, tc.says)
 		}
 	}
 }

@@ -24,14 +24,15 @@ func TestAccessSaysThatTheProviderHasEndedASignIn(t *testing.T) {
 	user := resp.Users[0]
 	if got := access.MayOpenText(user, resp.Access); got != "can access 1 of 4 routes, and 1 more if okta lets them sign in again" ||
 		!strings.Contains(access.SignInText(user), ended) {
-		t.Errorf("%s. %s", got, access.SignInText(user))
+		t.Errorf("summary = %q and sign-in text = %q, want 1 of 4 routes, 1 more after a new sign-in, and a note that okta ended the sign-in",
+			got, access.SignInText(user))
 	}
 	if got := text(resp)[:2]; !slices.Equal(got, []string{"menu: yes menu#0", "billing: depends billing#0 after a new sign-in!"}) {
-		t.Errorf("%q", got)
+		t.Errorf("first access rows = %q, want menu allowed and billing dependent on a new sign-in", got)
 	}
 
 	l.log.records = []audit.Record{groups(6*time.Hour, "okta/finance"), l.allowed()}
 	if e, err := l.client().Explain(t.Context(), requestID); err != nil || !strings.Contains(e.Today.Text, ended) {
-		t.Errorf("%+v, %v", e, err)
+		t.Errorf("Explain = %+v, %v; want today's answer to say that okta ended the sign-in", e, err)
 	}
 }

@@ -130,7 +130,7 @@ func TestExplain(t *testing.T) {
 
 			all, _ := json.Marshal(e)
 			if e.Again.Result != tc.again || !strings.Contains(string(all), tc.says) {
-				t.Errorf("want %s and %q: %s", tc.again, tc.says, all)
+				t.Errorf("want replay result %s and the text %q, got explanation %s", tc.again, tc.says, all)
 			}
 		})
 	}
@@ -150,7 +150,7 @@ func TestExplainDecidesAboutEveryDecoding(t *testing.T) {
 
 	e, err := l.client().Explain(t.Context(), requestID)
 	if err != nil || e.Again.Result != access.Same {
-		t.Errorf("the refusal was not reproduced: %v: %+v", err, e)
+		t.Errorf("Explain: error %v, explanation %+v; want the refusal reproduced", err, e)
 	}
 }
 
@@ -164,7 +164,8 @@ func TestTodayIsByTheLastSignIn(t *testing.T) {
 
 		e, err := l.client().Explain(t.Context(), requestID[:8])
 		if err != nil || e.Again.Result != access.Same || e.Today != (access.Answer{Result: access.Different, Text: want}) {
-			t.Errorf("%v: %+v", err, e)
+			t.Errorf("Explain: error %v, explanation %+v; want the same replayed decision and a different one today: %q",
+				err, e, want)
 		}
 	}
 }
@@ -176,7 +177,7 @@ func TestTheBeginningOfAnIDMustNameOneRequest(t *testing.T) {
 	for id, want := range map[string]fault.Kind{requestID[:8]: fault.Conflict, requestID[:7]: fault.Invalid,
 		"00000000": fault.NotFound} {
 		if _, err := l.client().Explain(t.Context(), id); !fault.Is(err, want) {
-			t.Errorf("%s: %v, want %s", id, err, want)
+			t.Errorf("Explain(%s) returned error %v, want kind %s", id, err, want)
 		}
 	}
 }
@@ -202,7 +203,7 @@ func FuzzRecords(f *testing.F) {
 		l.log.records = []audit.Record{groups(6*time.Hour, "okta/finance"), r}
 		e, err := l.client().Explain(t.Context(), requestID)
 		if err != nil && !fault.Is(err, fault.NotFound) || err == nil && (e.Headline == "" || len(e.Headline) > 2000) {
-			t.Errorf("%v: %+v", err, e)
+			t.Errorf("Explain: error %v, explanation %+v; want NotFound or a headline of 1 to 2,000 bytes", err, e)
 		}
 
 		if _, err := l.client().Preview(t.Context(), change, 10); err != nil {

@@ -43,7 +43,7 @@ func TestAccessKnowsServersAndPersonalAccounts(t *testing.T) {
 		m.signIn("ana@example.com", identity.Identity{Subject: "okta/ana"})
 		got := text(m.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/ana"}))[0]
 		if !strings.HasPrefix(got, "fleet: "+tc.want) || strings.HasSuffix(got, "!") != (tc.want == "no") {
-			t.Errorf("%s: %s", tc.fields, got)
+			t.Errorf("route with %s: access = %s, want %q", tc.fields, got, tc.want)
 		}
 	}
 }
@@ -67,7 +67,7 @@ func TestAccessShowsOwnAccountOnlyToUsersWhoHaveOne(t *testing.T) {
 			got += strings.Join(term.When, ", ")
 		}
 		if !strings.HasSuffix(got, tc.want) {
-			t.Errorf("%s: %q, want %q", tc.email, got, tc.want)
+			t.Errorf("%s: conditions or reason = %q, want the suffix %q", tc.email, got, tc.want)
 		}
 	}
 }
@@ -88,7 +88,7 @@ func TestUsersOfOneGroupCanDifferInTheirPersonalAccount(t *testing.T) {
 	}
 
 	if got := text(m.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/eng"}}))[0]; !strings.Contains(got, "depends") {
-		t.Errorf("anybody in the group: %s", got)
+		t.Errorf("access for an unspecified member of the group = %s, want \"depends\"", got)
 	}
 }
 
@@ -114,7 +114,8 @@ func TestAChangeOfServersIsAChangeOfAccess(t *testing.T) {
 		got := strings.NewReplacer("fleet: 1 user: ana@example.com: CONNECT ", "",
 			".ssh.example.com:22 with account deploy", "").Replace(strings.Join(effects(p)[1:], " "))
 		if got != tc.want {
-			t.Errorf("%s\nto\n%s: %q, want %q", tc.before[len(settings):], tc.after[len(settings):], got, tc.want)
+			t.Errorf("change from\n%s\nto\n%s\nhas the effects %q, want %q",
+				tc.before[len(settings):], tc.after[len(settings):], got, tc.want)
 		}
 	}
 }
@@ -131,7 +132,8 @@ func TestExplainAdvisesNoGroupForTheAccountOfAnother(t *testing.T) {
 	all, _ := json.Marshal(e)
 	if err != nil || !strings.Contains(string(all), "No rule or group can allow this login") ||
 		strings.Contains(string(all), "add them to") || strings.Contains(e.Headline, "okta/sre") {
-		t.Errorf("%s: %v", all, err)
+		t.Errorf("Explain = %s, %v; want it to say that no rule or group can allow the login, and to suggest no group",
+			all, err)
 	}
 }
 
@@ -146,6 +148,6 @@ func TestExplainSaysWhyALoginAtTheServerHasFailed(t *testing.T) {
 		{Kind: audit.KindOutcome, Time: login.Time, RequestID: requestID, Node: login.Node, Reason: "no certificate"}}
 
 	if e, err := l.client().Explain(t.Context(), requestID); err != nil || !strings.Contains(strings.Join(e.Notes, " "), "no certificate") {
-		t.Errorf("%+v: %v", e, err)
+		t.Errorf("Explain = %+v, %v; want a note with the reason \"no certificate\"", e, err)
 	}
 }

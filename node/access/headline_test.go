@@ -16,7 +16,7 @@ func TestHeadlineCountsPublicRoutesApart(t *testing.T) {
 	}, "removes access to %s for %s", "limits access to %s for %s")
 	want := []string{"removes access to billing for 1 user", "removes access to status for anyone, without a sign-in"}
 	if !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("summaries = %q, want %q", got, want)
 	}
 }
 
@@ -32,7 +32,7 @@ func TestAnExplanationSaysWhoEndedAConnection(t *testing.T) {
 
 	want := []string{"Later, the connection was ended by admin/eve: why"}
 	if x.Record.ID != "login" || !slices.Equal(x.Notes, want) {
-		t.Errorf("of record %s: %q", x.Record.ID, x.Notes)
+		t.Errorf("explained record = %s with notes %q, want the login record with notes %q", x.Record.ID, x.Notes, want)
 	}
 }
 
@@ -54,7 +54,8 @@ func TestExplanationOfIdleTimeoutIsNoFailure(t *testing.T) {
 		x.headline("a rule allows it")
 
 		if !slices.Equal(x.Notes, []string{want}) || strings.Contains(x.Headline, "failed") {
-			t.Errorf("closed by %s: %q, with notes %q", node, x.Headline, x.Notes)
+			t.Errorf("closed by %s: headline %q, notes %q; want no failure in the headline and the note %q",
+				node, x.Headline, x.Notes, want)
 		}
 	}
 }

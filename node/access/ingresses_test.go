@@ -27,6 +27,6 @@ allow: [{authenticated: true}]
 	l := company(t, before)
 	got := must.Get(l.client().Preview(t.Context(), l.dryRun(t, after), 0)).Headline
 	if !strings.HasPrefix(got, "This change may open 1 Ingress (") || !strings.HasSuffix(got, "to users of partners") {
-		t.Errorf("headline: %s", got)
+		t.Errorf("headline = %q, want it to say that 1 Ingress may be opened to users of partners", got)
 	}
 }

@@ -97,7 +97,7 @@ func TestPreviewDownloadsUsersOnlyIfItConcernsThem(t *testing.T) {
 				t.Errorf("downloaded %d users, want %d; counted %d, want %d", l.sent, want, p.Users, len(l.who))
 			}
 			if !tc.concerned && (p.Headline != "No one was found to gain or lose access" || len(p.Notes) > 0) {
-				t.Errorf("%+v", p)
+				t.Errorf("preview = %+v, want no gain or loss of access and no notes", p)
 			}
 		})
 	}
@@ -117,7 +117,8 @@ func TestPreviewOfAServiceReplaysOnlyItsRequests(t *testing.T) {
 
 	if p.Headline != "This change removes access to billing for 1 service" || p.Losses[0].Users[0].Requests != 1 ||
 		p.Requests != 1 || len(p.Notes) > 0 || strings.Contains(p.How, "known user") || l.sent > 0 {
-		t.Errorf("after downloading %d users: %+v", l.sent, p)
+		t.Errorf("downloaded %d users, preview = %+v; want no download, and one service with one request losing billing",
+			l.sent, p)
 	}
 }
 
@@ -182,13 +183,14 @@ func TestPreviewFromTheDirectoryEqualsPreviewFromADownload(t *testing.T) {
 				l.sent = 0
 				got, err := l.local(nil).Preview(t.Context(), change, access.RequestsDecided)
 				if err != nil || l.sent > 0 {
-					t.Fatalf("to %s: %v, after downloading %d users", to, err, l.sent)
+					t.Fatalf("preview of the change to %s: error %v, %d users downloaded; want no error and no download",
+						to, err, l.sent)
 				}
 
 				want, err := l.remote().Preview(t.Context(), change, access.RequestsDecided)
 				must.Do(t, err)
 				if d := cmp.Diff(want, got); d != "" {
-					t.Errorf("to %s (-download +directory):\n%s", to, d)
+					t.Errorf("preview of the change to %s mismatch (-download +directory):\n%s", to, d)
 				}
 			}
 		})
@@ -202,7 +204,8 @@ func TestPreviewDownloadsUsersIfTheDirectoryIsUnavailable(t *testing.T) {
 
 	p, err := l.local(fault.New(fault.Unavailable, "still loading")).Preview(t.Context(), change, 0)
 	if err != nil || l.sent != len(l.who) || len(p.Losses) != 1 || len(p.Losses[0].Users) != 1 {
-		t.Errorf("after downloading %d users: %+v, %v", l.sent, p, err)
+		t.Errorf("downloaded %d users, preview = %+v, error %v; want all users downloaded and one user losing one route",
+			l.sent, p, err)
 	}
 }
 
@@ -232,13 +235,13 @@ func TestPreviewFromTheDirectoryReadsOneUserOfEachClass(t *testing.T) {
 		return testing.AllocsPerRun(1, func() {
 			p, err := m.Preview(t.Context(), change, 0)
 			if err != nil || len(p.Losses[0].Users) != users {
-				t.Fatal(p, err)
+				t.Fatalf("Preview = %v, %v; want all %d users to lose access", p, err, users)
 			}
 		})
 	}
 
 	if perUser := (allocations(3000) - allocations(1000)) / 2000; perUser > 2 {
-		t.Errorf("%.1f allocations for each further user, want at most 2", perUser)
+		t.Errorf("Preview makes %.1f allocations for each additional user, want at most 2", perUser)
 	}
 }
 
@@ -250,7 +253,7 @@ func BenchmarkPreviewAllUsersLose(b *testing.B) {
 	for b.Loop() {
 		p, err := m.Preview(b.Context(), change, 0)
 		if err != nil || !strings.HasPrefix(p.Losses[0].Who(), "200000 users") {
-			b.Fatal(err, p.Losses[0].Who())
+			b.Fatalf("Preview: error %v, affected %q; want 200000 users", err, p.Losses[0].Who())
 		}
 	}
 }

@@ -72,7 +72,7 @@ func BenchmarkLargeRoute(b *testing.B) {
 				got = config.Policy.RunTestsBy(tests, target.ForTests(config))[0]
 			})
 			if !got.Pass {
-				b.Fatal(got.Problem)
+				b.Fatalf("the never test failed: %v", got.Problem)
 			}
 			if got.NotProven != "" {
 				b.ReportMetric(1, "unproven")

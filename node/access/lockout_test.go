@@ -41,7 +41,7 @@ func TestLockoutRemedy(t *testing.T) {
 			SignInKnown: tc.known, AuthTimeSigned: tc.signed}.Remedy(now, strconv.Quote)
 		if (got == nil) != (tc.want == nil) ||
 			got != nil && (!slices.Equal(got.Commands, tc.want) || got.Certain != (tc.preset == "dex")) {
-			t.Errorf("%s: got %+v, want the commands %q", name, got, tc.want)
+			t.Errorf("%s: Remedy = %+v, want the commands %q, marked as certain only for Dex", name, got, tc.want)
 		}
 	}
 }

@@ -56,10 +56,11 @@ func TestPreviewOfALongList(t *testing.T) {
 		Users:   []access.Affected{{Name: "first.last1@example.com", Subject: "okta/1"}}}}
 
 	if diff := cmp.Diff([][]access.Effect{gains, losses, nil}, [][]access.Effect{p.Gains, p.Losses, p.Unclear}); diff != "" {
-		t.Errorf("(-want +got):\n%s", diff)
+		t.Errorf("gains, losses and unclear effects mismatch (-want +got):\n%s", diff)
 	}
 	if p.Cases > 100 {
-		t.Errorf("%d test requests: users who are in the same lists need them only once", p.Cases)
+		t.Errorf("Preview made %d test requests, want at most 100 because users in the same lists share their requests",
+			p.Cases)
 	}
 }
 

@@ -163,11 +163,13 @@ func TestASearchAsksAllAggregators(t *testing.T) {
 	found, err := m.Search(t.Context(), &iapmeshv1.QueryRequest{Limit: 2})
 	if err != nil || found.Matches != 3 || len(found.Records) != 2 || found.Records[0].ID != "n2/1/1" ||
 		!slices.Equal(found.Missing, []string{"Records from aggregator agg-2 are missing: connection refused."}) {
-		t.Errorf("%v: %+v", err, found)
+		t.Errorf("Search: error %v, result %+v; want 3 matches, the newest 2 records, and agg-2 reported as missing",
+			err, found)
 	}
 
 	if _, err := m.Explain(t.Context(), "00000000"); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("agg-2 may have the record: %v", err)
+		t.Errorf("Explain of an unknown ID while agg-2 is down: got error %v, want Unavailable because agg-2 may have the record",
+			err)
 	}
 }
 
@@ -191,7 +193,7 @@ func TestASearchCountsNoCopyTwice(t *testing.T) {
 			m.Aggregators = append(m.Aggregators, access.Aggregator{Name: "agg", Client: log})
 		}
 		if found, err := m.Search(t.Context(), &iapmeshv1.QueryRequest{Limit: 2}); err != nil || found.Matches != 10 {
-			t.Errorf("%s: %+v, %v; want 10 matches", name, found, err)
+			t.Errorf("%s: Search = %+v, %v; want 10 matches", name, found, err)
 		}
 	}
 }
@@ -208,7 +210,7 @@ func TestRoutesSayWhoMayOpenThem(t *testing.T) {
 		"[db.example.com:5432] in group okta/eng", "[menu.example.com] anyone",
 		"[*.warehouse.example.com/stock] in group okta/eng (with conditions)"}
 	if err != nil || !slices.Equal(got, want) {
-		t.Errorf("%v: %q", err, got)
+		t.Errorf("Routes: error %v, summaries %q; want %q", err, got, want)
 	}
 }
 
@@ -226,6 +228,6 @@ func TestUsersCannotMakeASearchFailWithLongPaths(t *testing.T) {
 	}
 
 	if n := len(found.Records); found.Matches != 1200 || n == 0 || n == 1200 || found.Records[n-1].Time.Unix() != 1199 {
-		t.Errorf("%d of %d records, want the newest that fit", n, found.Matches)
+		t.Errorf("Search returned %d of %d records, want only the newest of 1200 that fit the size limit", n, found.Matches)
 	}
 }

@@ -43,7 +43,8 @@ func TestNeverWarnsIfItPassesOnlyBySpelling(t *testing.T) {
 
 		got := config.Policy.RunTestsBy(tests, target.ForTests(config))[0]
 		if !got.Pass || got.NotProven != "" || !strings.Contains(got.Warning, tc.want) || tc.want == "" && got.Warning != "" {
-			t.Errorf("%s with %s: %+v, want the warning %q", tc.never, tc.rule, got, tc.want)
+			t.Errorf("never test {%s} with rule {%s} = %+v, want a proven pass with the warning %q",
+				tc.never, tc.rule, got, tc.want)
 		}
 	}
 }

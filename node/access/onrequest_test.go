@@ -90,7 +90,8 @@ func TestAReviewNamesTheGroupsAndCountsBeyondItsLimit(t *testing.T) {
 	l := company(t, reviewed("allow: [{groups: [temporary/fire, temporary/root], mfa: 5m}]", ""))
 	on := l.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 1}).OnRequest
 	if len(on.Requesters) != 1 || on.WithoutApproval != 2 || on.WithApproval != 1 {
-		t.Errorf("with a limit of 1: %v", on)
+		t.Errorf("OnRequest with a limit of 1 = %v, want 1 requester listed, 2 counted without approval and 1 with approval",
+			on)
 	}
 
 	var got []string
@@ -105,6 +106,7 @@ func TestAReviewNamesTheGroupsAndCountsBeyondItsLimit(t *testing.T) {
 
 	reason := l.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Access[0].Reason
 	if !strings.HasSuffix(reason, "; they can activate temporary/fire immediately, without approval; they can request temporary/root") {
-		t.Errorf("eve's own review: %s", reason)
+		t.Errorf("reason for eve = %q, want it to say that she can activate temporary/fire and request temporary/root",
+			reason)
 	}
 }

@@ -52,10 +52,10 @@ func TestAChangeOfToolsIsAChangeOfAccess(t *testing.T) {
 		l := company(t, tc.before)
 		p, err := l.client().Preview(t.Context(), l.dryRun(t, tc.after), 0)
 		if err != nil {
-			t.Fatal(name, err)
+			t.Fatalf("%s: Preview: %v", name, err)
 		}
 		if d := cmp.Diff(tc.want, effects(p)); d != "" {
-			t.Errorf("%s: %s", name, d)
+			t.Errorf("%s: effects mismatch (-want +got):\n%s", name, d)
 		}
 	}
 }
@@ -67,7 +67,7 @@ func TestAReplayUsesTheRecordedTool(t *testing.T) {
 
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(toolRoutes, ", get_*", "", 1)), 10)
 	if err != nil || p.Requests != 3 || len(p.Losses) != 1 || p.Losses[0].Users[0].Requests != 2 {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want 3 requests replayed and one loss that affects 2 of them", p, err)
 	}
 }
 
@@ -85,7 +85,7 @@ func TestExplainUsesTheRecordedTool(t *testing.T) {
 	if e.Again.Result != access.Same || e.Request != "POST tickets.example.com/ with tool drop" ||
 		e.Headline != "ana@example.com was denied access to tickets with tool drop: allowed only with tool search or get_*" ||
 		!strings.Contains(string(all), `"had":"drop","met":false`) {
-		t.Errorf("%s", all)
+		t.Errorf("explanation = %s, want the same denial, attributed to the tool drop", all)
 	}
 }
 
@@ -112,10 +112,10 @@ func TestAChangeOfAccountsIsAChangeOfAccess(t *testing.T) {
 		l := company(t, accountRoutes)
 		p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(accountRoutes, change[0], change[1], 1)), 0)
 		if err != nil {
-			t.Fatal(change, err)
+			t.Fatalf("Preview of the replacement %q: %v", change, err)
 		}
 		if d := cmp.Diff(want, effects(p)); d != "" {
-			t.Errorf("%s: %s", change, d)
+			t.Errorf("replacement %q: effects mismatch (-want +got):\n%s", change, d)
 		}
 	}
 }
@@ -135,6 +135,6 @@ func TestExplainTakesTheDecisionWithTheAccount(t *testing.T) {
 
 	e, err := l.client().Explain(t.Context(), requestID)
 	if err != nil || e.Again.Result != access.Same || e.Request != "CONNECT orders.example.com:5432 with account reader" {
-		t.Errorf("%+v, %v", e, err)
+		t.Errorf("Explain = %+v, %v; want the same decision, for the connection with the account reader", e, err)
 	}
 }

@@ -86,7 +86,8 @@ func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 
 			if lost := subjectsOf(p.Losses); !slices.Equal(lost, []string{"okta/u1"}) || len(p.Gains) == 0 ||
 				len(p.Gains[0].Anybody) == 0 || len(p.Unclear) > 0 {
-				t.Errorf("%s, %d people: %q", name, people, effects(p))
+				t.Errorf("%s, %d people: effects = %q, want only okta/u1 to lose access, a gain for the new person, and nothing unclear",
+					name, people, effects(p))
 			}
 			return float64(p.Cases), allocations
 		}
@@ -94,8 +95,8 @@ func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 		cases, allocations := measure(40)
 		moreCases, moreAllocations := measure(160)
 		if moreCases > 4.5*cases || moreAllocations > 4.5*allocations {
-			t.Errorf("%s: for 4 times the people, %.1f times the test requests and %.1f times the allocations", name,
-				moreCases/cases, moreAllocations/allocations)
+			t.Errorf("%s: 4 times the people take %.1f times the test requests and %.1f times the allocations, want at most 4.5 times each",
+				name, moreCases/cases, moreAllocations/allocations)
 		}
 	}
 }
@@ -116,7 +117,7 @@ func TestDiffFindsEachPersonAmongMany(t *testing.T) {
 	}
 	slices.Sort(want)
 	if got := slices.Sorted(slices.Values(subjectsOf(p.Losses))); !slices.Equal(got, want) || len(p.Gains) > 0 {
-		t.Errorf("%q", effects(p))
+		t.Errorf("effects = %q, want no gains and losses for %v", effects(p), want)
 	}
 }
 
@@ -133,7 +134,7 @@ func TestDiffFindsTheLastOfThousandsOfTools(t *testing.T) {
 	l := company(t, with(2500))
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, with(2499)), 0)
 	if err != nil || len(p.Losses) != 1 || !strings.HasSuffix(p.Losses[0].Example, "t2499") || p.Cases > 100 {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want one loss, for the tool t2499, with at most 100 test requests", p, err)
 	}
 }
 
@@ -160,12 +161,12 @@ func TestDiffGivesNoPartialAnswerWhenItsTimeIsOver(t *testing.T) {
 	p, err := l.client().Preview(whole, change, 0)
 	asked := 1<<20 - whole.left
 	if err != nil || asked <= p.Cases {
-		t.Fatalf("it looks at the time %d times: %+v, %v", asked, p, err)
+		t.Fatalf("Preview checked the deadline %d times, want more often than it has test requests: %+v, %v", asked, p, err)
 	}
 
 	for left := range asked {
 		if p, err := l.client().Preview(&endingContext{t.Context(), left}, change, 0); !fault.Is(err, fault.Unavailable) {
-			t.Fatalf("after %d of %d steps: %+v, %v", left, asked, p, err)
+			t.Fatalf("deadline after %d of %d checks: Preview = %+v, %v; want Unavailable", left, asked, p, err)
 		}
 	}
 }
@@ -176,7 +177,7 @@ func TestAccessNeedsAnAccountThatTheRouteLists(t *testing.T) {
 	row := l.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/ana", Route: "orders"}).Access[0]
 	if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO || row.Now ||
 		row.Reason != "refused: the policies allow none of postgres.accounts" {
-		t.Errorf("%v", row)
+		t.Errorf("access = %v, want it refused because the policies allow none of postgres.accounts", row)
 	}
 }
 

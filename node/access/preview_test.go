@@ -171,7 +171,7 @@ func TestPreviewWithAResourceThatIsPartlyHidden(t *testing.T) {
 	}
 
 	if p, err := l.client().Preview(t.Context(), change, 0); err != nil || len(p.Losses) == 0 {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want losses despite the hidden field", p, err)
 	}
 }
 
@@ -194,7 +194,8 @@ func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
 	want := []access.Affected{{Name: "ana@example.com", Subject: "okta/ana", Requests: 2, Last: now.Add(-time.Hour)}}
 	if len(p.Losses) != 1 || !cmp.Equal(p.Losses[0].Users, want) || p.Requests != 3 ||
 		slices.ContainsFunc(p.Unclear, func(e access.Effect) bool { return strings.Contains(e.Who(), "ana@") }) {
-		t.Errorf("%+v", p)
+		t.Errorf("preview = %+v, want 3 requests replayed, one loss for ana with 2 requests, and nothing unclear for her",
+			p)
 	}
 	if d := cmp.Diff([]string{"Only the newest 6 of 7 recorded requests were read, going back to 2026-11-24T08:00:00Z.",
 		"Not re-evaluated: 1 request from users with no known sign-in.",
@@ -222,7 +223,8 @@ func TestPreviewTakesExecFromReaders(t *testing.T) {
 	want := []access.Affected{{Name: "ana@example.com", Subject: "okta/ana", Requests: 1, Last: now.Add(-time.Hour)}}
 	if len(p.Losses) != 1 || !cmp.Equal(p.Losses[0].Users, want) || !strings.Contains(p.Losses[0].Example, "/exec") ||
 		!slices.Contains(p.Unjudged, "kubernetes of Route/billing") {
-		t.Errorf("%+v", p)
+		t.Errorf("preview = %+v, want ana to lose the one exec request, and the kubernetes field listed as not evaluated",
+			p)
 	}
 }
 
@@ -241,7 +243,8 @@ func TestAPreviewNeedsNoAggregator(t *testing.T) {
 
 		p, err := m.Preview(t.Context(), change, access.RequestsDecided)
 		if err != nil || len(p.Losses) == 0 || !slices.Equal(p.Notes, []string{"No recorded requests were re-evaluated: " + why + "."}) {
-			t.Errorf("%v: %+v", err, p)
+			t.Errorf("Preview: error %v, result %+v; want losses and a note that no requests were replayed because %q",
+				err, p, why)
 		}
 	}
 }
@@ -251,7 +254,7 @@ func TestAPreviewIsOfOneConfiguration(t *testing.T) {
 	change := company(t, routes).dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
 	meanwhile := company(t, strings.Replace(routes, "okta/eng", "okta/ops", 1))
 	if _, err := meanwhile.client().Preview(t.Context(), change, 0); !fault.Is(err, fault.Conflict) {
-		t.Error(err)
+		t.Errorf("Preview after a concurrent change: got error %v, want Conflict", err)
 	}
 }
 
@@ -296,7 +299,7 @@ func TestPreviewOfARouteThatImpersonatesByEmailAddress(t *testing.T) {
 	l := newLeader(t, kube)
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, kube+"allow: [{groups: [okta/new]}]"), 0)
 	if err != nil || p.Headline != "This change grants access to kube for anybody in okta/new" {
-		t.Errorf("%v: %+v", err, p)
+		t.Errorf("Preview: error %v, result %+v; want access to kube granted for anybody in okta/new", err, p)
 	}
 }
 
@@ -306,12 +309,12 @@ func TestADenyOfOneAddressDoesNotKeepOutAWholeGroup(t *testing.T) {
 	l := company(t, before)
 	row := l.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/finance"}, Route: "billing"}).Access[0]
 	if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES {
-		t.Errorf("%v", row)
+		t.Errorf("access of the group okta/finance = %v, want YES", row)
 	}
 
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(before, "[okta/finance]", "[okta/finance, okta/new]", 1)), 0)
 	if err != nil || len(p.Gains) != 1 || p.Gains[0].Who() != "anybody in okta/new" {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want one gain, for anybody in okta/new", p, err)
 	}
 }
 
@@ -330,7 +333,7 @@ func TestPreviewNotesOnlyRelevantUnknownGroups(t *testing.T) {
 	} {
 		p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(before, edit[0], edit[1], 1)), 0)
 		if err != nil || strings.Contains(fmt.Sprint(p.Notes), "may be wrong for 1 user") != want {
-			t.Errorf("%q: %+v, %v", edit, p, err)
+			t.Errorf("replacement %q: Preview = %+v, %v; want a note about unknown groups = %v", edit, p, err, want)
 		}
 	}
 }
@@ -346,7 +349,7 @@ func TestPreviewGivesAKnownUserOneResult(t *testing.T) {
  allow: [{groups: [okta/eng]}, {emails: [zoe@example.com], methods: read}]}`), 0)
 	if err != nil || len(p.Gains) != 3 || p.Gains[0].Who() != "1 user: zoe@example.com" ||
 		p.Gains[2].Who() != "any other account with the address zoe@example.com" {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want 3 gains, with zoe first and other accounts with her address last", p, err)
 	}
 }
 

@@ -57,7 +57,7 @@ func expectDecisions(t *testing.T, yaml, expect, requests string) {
 	config := compileMesh(t, yaml)
 	for _, r := range config.Policy.RunTestsBy(tests, target.ForTests(config)) {
 		if !r.Pass {
-			t.Errorf("%s: %s", r.Name, r.Problem)
+			t.Errorf("request %q got the wrong decision: %s", r.Name, r.Problem)
 		}
 	}
 }
@@ -153,7 +153,7 @@ func TestPastedRemedyKeepsOutsidersOut(t *testing.T) {
 			warnings := applyWarnings(t, searchMesh, tc.yaml)
 			t.Log(strings.Join(warnings, "\n"))
 			if !strings.Contains(strings.Join(warnings, "\n"), tc.says) {
-				t.Fatalf("no warning says %q", tc.says)
+				t.Fatalf("no warning contains %q, want one", tc.says)
 			}
 
 			pasted := tc.yaml
@@ -163,7 +163,7 @@ func TestPastedRemedyKeepsOutsidersOut(t *testing.T) {
 			}
 
 			if still := applyWarnings(t, searchMesh, pasted); len(still) > 0 {
-				t.Errorf("with the remedy: %q", still)
+				t.Errorf("warnings after adding the suggested policy = %q, want none", still)
 			}
 			expectDecisions(t, pasted, "allow", tc.allowed)
 			expectDecisions(t, pasted, "deny", tc.denied)
@@ -187,19 +187,19 @@ func TestOpenPathWithoutMFAWarnsOnlyWhenChanged(t *testing.T) {
 		"repeated with MFA": {domainRule + adminMFARule, domainRule + adminMFARule, 1},
 	} {
 		if got := applyWarnings(t, webApp(tc.before), webApp(tc.after)); len(got) != tc.want {
-			t.Errorf("%s: %q, want %d warnings", name, got, tc.want)
+			t.Errorf("%s: warnings = %q, want %d", name, got, tc.want)
 		}
 
 		config := compileMesh(t, webApp(tc.after))
 		doctor, err := config.ReviewChange(resource.Change{Docs: config.Documents(), Before: config, Again: true,
 			Changed: func(resource.Ref) bool { return false }})
 		if status := config.RuleWarnings(); err != nil || len(doctor)+len(status) > 0 {
-			t.Errorf("%s: doctor: %q, %v; status: %q", name, doctor, err, status)
+			t.Errorf("%s: doctor warnings = %q (error %v) and status warnings = %q, want none", name, doctor, err, status)
 		}
 	}
 
 	if said := warningsOf(t, webApp(open)); said != "" {
-		t.Errorf("validate: %s", said)
+		t.Errorf("validate gives the warnings %q, want none", said)
 	}
 }
 
@@ -213,10 +213,10 @@ func TestKnownUsersShowWhichRuleIsWider(t *testing.T) {
 		for _, condition := range []string{"", "mfa: 1h"} {
 			yaml := webApp(wide + "{groups: [okta/audit], paths: [/books/], " + condition + "}")
 			if got := applyWarnings(t, searchMesh, yaml, intern, employee); len(got) != 1 {
-				t.Errorf("%s%s, with internal auditors: %q", wide, condition, got)
+				t.Errorf("rules %s%s, with only internal auditors: warnings = %q, want 1", wide, condition, got)
 			}
 			if got := applyWarnings(t, searchMesh, yaml, intern, employee, external); len(got) != 0 {
-				t.Errorf("%s%s, with an external auditor: %q", wide, condition, got)
+				t.Errorf("rules %s%s, with an external auditor: warnings = %q, want none", wide, condition, got)
 			}
 		}
 	}
@@ -232,7 +232,7 @@ func TestAdminPathWarnsAlthoughGroupsAreDisjoint(t *testing.T) {
 	for _, before := range []string{searchMesh, webApp(domainRule + adminRule)} {
 		got := applyWarnings(t, before, webApp("{groups: [okta/interns]}, "+adminRule), known...)
 		if len(got) != 1 || !strings.Contains(got[0], "okta/interns (allow[0])") {
-			t.Errorf("warnings: %q", got)
+			t.Errorf("warnings = %q, want one that names okta/interns (allow[0])", got)
 		}
 	}
 }
@@ -247,7 +247,7 @@ func TestRemediesOfLargeRouteDoNotFailStrict(t *testing.T) {
 
 		said := strings.Join(applyWarnings(t, searchMesh, webApp(rules)), "\n")
 		if strings.Contains(said, "not proven") || !strings.Contains(said, "write it in Cedar for every principal") {
-			t.Errorf("%s: %s", wide, said)
+			t.Errorf("wider rule %s: warnings = %q, want advice to use Cedar and nothing marked as not proven", wide, said)
 		}
 	}
 }
@@ -277,7 +277,7 @@ func TestSensibleRoutesHaveNoOpenPath(t *testing.T) {
 		staffRule + adminRule + "], deny: [{groups: [okta/staff], paths: [/admin/]}",
 	} {
 		if got := applyWarnings(t, searchMesh, webApp(rules)); len(got) > 0 {
-			t.Errorf("%s: %q", rules, got)
+			t.Errorf("rules %s: warnings = %q, want none", rules, got)
 		}
 	}
 }

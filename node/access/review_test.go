@@ -108,7 +108,7 @@ func TestReviewSeparatesUsersByTheFormatOfTheirGroups(t *testing.T) {
 	own := m.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing", User: "okta/bob"}).Access[0]
 	review := m.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing"})
 	if own.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO || review.Allowed != 1 {
-		t.Errorf("bob's own answer is %v, and the review allows %d users", own.Answer, review.Allowed)
+		t.Errorf("bob's own answer = %v and the review allows %d users, want NO and 1", own.Answer, review.Allowed)
 	}
 }
 
@@ -153,13 +153,14 @@ func TestPreviewComparesAllUsersOrSaysThatSomeAreMissing(t *testing.T) {
 		m.API = &pagedLeader{l, pages}
 		p, err := m.Preview(t.Context(), change, 0)
 		if err != nil || p.Headline != want {
-			t.Fatalf("with %d pages: %+v, %v, want %q", pages, p, err, want)
+			t.Fatalf("with %d pages: Preview = %+v, %v; want the headline %q", pages, p, err, want)
 		}
 		if partial := strings.Contains(strings.Join(p.Notes, " "), "of 35 known users"); partial != (pages < 4) {
-			t.Errorf("with %d pages, the notes are %q", pages, p.Notes)
+			t.Errorf("with %d pages: notes = %q, want a note about missing users only with fewer than 4 pages", pages, p.Notes)
 		}
 		if p.Cases >= 35 {
-			t.Errorf("%d test requests: users whom no rule names were decided one by one", p.Cases)
+			t.Errorf("Preview made %d test requests, want fewer than 35 because users whom no rule names share their requests",
+				p.Cases)
 		}
 	}
 }
@@ -173,7 +174,8 @@ func TestTooManyAccountsOfOneAddressGiveAWarning(t *testing.T) {
 
 	resp := m.ask(t, &iapmeshv1.ListAccessRequest{User: "ana@example.com", Route: "menu"})
 	if len(resp.Users) != 100 || !strings.Contains(fmt.Sprint(resp.Warnings), "100 of the 101") {
-		t.Errorf("%d users, warnings %q", len(resp.Users), resp.Warnings)
+		t.Errorf("ListAccess returned %d users with warnings %q, want 100 users and a warning about \"100 of the 101\"",
+			len(resp.Users), resp.Warnings)
 	}
 }
 
@@ -186,7 +188,7 @@ func FuzzAccessPageToken(f *testing.F) {
 	f.Fuzz(func(t *testing.T, token string) {
 		resp, err := m.server().ListAccess(t.Context(), &iapmeshv1.ListAccessRequest{OnlyUsers: true, PageToken: token})
 		if !fault.Is(err, fault.Invalid) && resp.GetCounted() != uint64(len(m.who)) {
-			t.Errorf("%v, %v", resp, err)
+			t.Errorf("ListAccess = %v, %v; want Invalid or all users counted", resp, err)
 		}
 	})
 }

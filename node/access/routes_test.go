@@ -39,7 +39,7 @@ func TestRoutesShowWhichUpstreamsAreHealthy(t *testing.T) {
 			"1 healthy, failing: http://10.0.0.7:8080 (on px-1, px-3)"},
 	} {
 		if _, got := access.Health(access.Upstreams(route, tc.nodes)); got != tc.want {
-			t.Errorf("%s: %q, want %q", name, got, tc.want)
+			t.Errorf("%s: Health = %q, want %q", name, got, tc.want)
 		}
 	}
 }
@@ -60,7 +60,7 @@ func TestAnUpstreamThatWasNeverTriedIsNotHealthy(t *testing.T) {
 		answering.Add(step.route, step.url)
 		status.AnsweringUpstreams = answering.Bytes()
 		if state, text := access.Health(access.UpstreamsIn(status)(route)); state != step.state || text != step.text {
-			t.Errorf("%s, %q; want %+v", state, text, step)
+			t.Errorf("Health = %s, %q; want the state and text of step %+v", state, text, step)
 		}
 	}
 }
@@ -78,7 +78,7 @@ func TestFleetFailsOnlyByItsLogins(t *testing.T) {
 			Report: &iapmeshv1.NodeReport{FailingUpstreams: []*iapmeshv1.FailingUpstream{
 				{Route: "fleet", Upstream: "other", Error: failure}}}}}
 		if _, got := access.Health(access.Upstreams(route, nodes)); got != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("Health after the failure %q = %q, want %q", failure, got, want)
 		}
 	}
 }

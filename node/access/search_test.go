@@ -350,7 +350,8 @@ func TestNeverFindsWhatBruteForceFinds(t *testing.T) {
 	})
 
 	if min(outcomes[true], outcomes[false]) < int(*searchSeeds)/5 {
-		t.Errorf("the invariants are too one-sided to test anything: %v", outcomes)
+		t.Errorf("the generated never tests are too one-sided (count by result: %v), want at least a fifth to pass and a fifth to fail",
+			outcomes)
 	}
 }
 
@@ -383,7 +384,8 @@ func TestCompareFindsWhatBruteForceFinds(t *testing.T) {
 					return true
 				})
 			if loss+gain != "" {
-				t.Fatalf("seed %d: not proven: %s %s\n%+v\n%+v", seed, loss, gain, old, next)
+				t.Fatalf("seed %d: Compare is not proven (loss: %s, gain: %s), want a complete search\nbefore: %+v\nafter: %+v",
+					seed, loss, gain, old, next)
 			}
 
 			for _, r := range u.requests(who) {
@@ -393,14 +395,15 @@ func TestCompareFindsWhatBruteForceFinds(t *testing.T) {
 				}
 				differences++
 				if !found[got] {
-					t.Fatalf("seed %d: the search has missed %v for %+v\n%+v\n%+v", seed, got, r, old, next)
+					t.Fatalf("seed %d: Compare missed the decisions (before, after) = %v for request %+v\nbefore: %+v\nafter: %+v",
+						seed, got, r, old, next)
 				}
 			}
 		}
 	})
 
 	if differences == 0 {
-		t.Error("no change has changed an answer")
+		t.Error("no generated change altered a decision, so the test checked nothing")
 	}
 }
 
@@ -428,7 +431,8 @@ func TestVoidConditionsAgreeWithBruteForce(t *testing.T) {
 		if !said && others[2] == "{authenticated: true}" && !strings.Contains(narrow, "/sub/") &&
 			!strings.Contains(narrow, "(own)") && !strings.Contains(narrow, `accounts: ["a*"]`) &&
 			!(strings.Contains(narrow, "tools") && strings.Contains(narrow, "paths")) {
-			t.Fatalf("seed %d: no warning for %s", seed, all)
+			t.Fatalf("seed %d: no warning for allow[0] in %s, want one because a wider rule allows every authenticated user",
+				seed, all)
 		}
 		if !said || strings.Contains(found[0].Text, "no effect for") {
 			return
@@ -439,13 +443,14 @@ func TestVoidConditionsAgreeWithBruteForce(t *testing.T) {
 			for _, r := range u.requests(who) {
 				r.Principal.ACR, r.Principal.Device = []string{"phr"}, &identity.Device{Authority: "laptops"}
 				if allowedAtApp(with, r) && !allowedAtApp(without, r) {
-					t.Fatalf("seed %d: %+v needs the rule: %s\n%s", seed, r, found[0].Text, all)
+					t.Fatalf("seed %d: request %+v is allowed only by the rule that this warning calls ineffective: %s\n%s",
+						seed, r, found[0].Text, all)
 				}
 			}
 		}
 	})
 
 	if warned == 0 {
-		t.Error("there was no warning")
+		t.Error("no generated configuration produced a warning, so the test checked nothing")
 	}
 }

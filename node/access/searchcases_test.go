@@ -43,7 +43,7 @@ func TestNeverFindsRareCounterexamples(t *testing.T) {
 
 		got := config.Policy.RunTestsBy(tests, target.ForTests(config))[0]
 		if got.Pass != (tc.want == "") || !strings.Contains(got.Problem, tc.want) {
-			t.Errorf("%s: %+v, want %q", name, got, tc.want)
+			t.Errorf("%s: never test = %+v, want a counterexample containing %q (empty means a pass)", name, got, tc.want)
 		}
 	}
 }
@@ -81,7 +81,8 @@ func TestPreviewFindsRareGainsOrIsNotProven(t *testing.T) {
 			gains += e.Who()
 		}
 		if !strings.Contains(gains, tc.gains) || (len(p.NotProven) > 0) != tc.notProven {
-			t.Errorf("%s: %q, %q", name, effects(p), p.NotProven)
+			t.Errorf("%s: effects = %q, not proven = %q; want a gain for %q and unproven = %v",
+				name, effects(p), p.NotProven, tc.gains, tc.notProven)
 		}
 	}
 }

@@ -86,7 +86,7 @@ func TestSearchKnowsEveryFieldAndAttribute(t *testing.T) {
 			t.Parallel()
 			n := narrowFields[key]
 			if !strings.Contains(n.rule, key+":") {
-				t.Fatal("add a rule with this field to narrowFields")
+				t.Fatal("this rule field has no test case; add a rule that uses it to narrowFields")
 			}
 
 			guard := "ips: [10.0.0.0/8]"
@@ -106,7 +106,7 @@ func TestSearchKnowsEveryFieldAndAttribute(t *testing.T) {
 			t.Parallel()
 			n := narrowAttributes[name]
 			if !strings.Contains(n.rule, strings.Replace(name, " tags", ".hasTag", 1)) {
-				t.Fatal("add a condition with this attribute to narrowAttributes")
+				t.Fatal("this attribute has no test case; add a condition that uses it to narrowAttributes")
 			}
 
 			guard := `context.session.ip.isInRange(ip("10.0.0.0/8"))`
@@ -131,17 +131,17 @@ func (n narrowRule) check(t *testing.T, closed, open, void string) {
 	tests, err := policy.ParseTests("tests.yaml", []byte("never: [{allow: true, route: app}]"))
 	must.Do(t, err)
 	if got := config.Policy.RunTestsBy(tests, target.ForTests(config))[0]; !strings.Contains(got.Problem, n.shows) {
-		t.Errorf("never: %+v, want a failure with %q", got, n.shows)
+		t.Errorf("never test = %+v, want a counterexample containing %q", got, n.shows)
 	}
 
 	l := newLeader(t, closed)
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, open), 0)
 	if err != nil || len(p.Gains) == 0 || len(p.Losses)+len(p.Unclear) > 0 {
-		t.Errorf("diff: %+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want only gains", p, err)
 	}
 
 	if said := warningsOf(t, void); !strings.Contains(said, "no effect") {
-		t.Errorf("apply: %q", said)
+		t.Errorf("apply warnings = %q, want one that says \"no effect\"", said)
 	}
 }
 

@@ -40,7 +40,7 @@ func TestPreviewOfAdminOnlyRules(t *testing.T) {
 
 		p := must.Get(l.client().Preview(t.Context(), l.dryRun(t, tc.after), 0))
 		if (len(p.Gains) > 0) != tc.gains || (len(p.Losses) > 0) != tc.loses || len(p.NotProven) > 0 {
-			t.Errorf("%s: %+v", name, p)
+			t.Errorf("%s: preview = %+v, want a proven result with gains = %v and losses = %v", name, p, tc.gains, tc.loses)
 		}
 	}
 }
@@ -56,7 +56,8 @@ func TestExplainKnowsAdminOnlyRules(t *testing.T) {
 
 		today := must.Get(l.client().Explain(t.Context(), requestID)).Today
 		if today.Result != want || strings.Contains(today.Text, "admin_only") != (key == "") {
-			t.Errorf("with key %q: %+v", key, today)
+			t.Errorf("with provisioning key %q: today's answer = %+v, want result %v, mentioning admin_only only without a key",
+				key, today, want)
 		}
 	}
 }

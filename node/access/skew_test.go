@@ -69,21 +69,22 @@ func TestResourcesOfNewerMesh(t *testing.T) {
 			all := must.Get(mesh.Routes(t.Context()))
 			if r := all[0]; !strings.HasPrefix(r.Who, tc.want) || (len(r.NotEvaluated) == 0) != isProven ||
 				!slices.Equal(r.Addresses, []string{"billing.example.com"}) {
-				t.Errorf("billing is listed as %+v", r)
+				t.Errorf("billing is listed as %+v, want its address and a summary that starts with %q", r, tc.want)
 			}
 			if tc.kind == "Route" && (all[3].Who != hidden || len(all[3].NotEvaluated) == 0) {
-				t.Errorf("the new route is listed as %+v", all[3])
+				t.Errorf("the new route is listed as %+v, want it marked as not evaluated", all[3])
 			}
 
 			p := must.Get(mesh.Preview(t.Context(), openBillingToEngineers(l.resources.Resources), 10))
 			if (len(p.Gains) > 0) != isProven || (len(p.NotProven) == 0) != isProven ||
 				(len(p.Unclear) > 0) != (tc.want == unproven) || !strings.Contains(fmt.Sprint(p.Notes), tc.kind+"/new") {
-				t.Errorf("preview: %+v", p)
+				t.Errorf("preview = %+v, want proven gains = %v and a note that names the unknown resource", p, isProven)
 			}
 
 			e := must.Get(mesh.Explain(t.Context(), requestID))
 			if (e.Today.Result == access.Unknown) == isProven || strings.Contains(e.Again.Text, tc.kind+"/new") == isProven {
-				t.Errorf("explanation: then %+v, now %+v", e.Again, e.Today)
+				t.Errorf("explanation: replayed decision %+v, current decision %+v; want both evaluated = %v",
+					e.Again, e.Today, isProven)
 			}
 		})
 	}

@@ -74,7 +74,7 @@ func TestExplainWithAClassAndADevice(t *testing.T) {
 			all, _ := json.Marshal(e)
 			for _, want := range tc.says {
 				if e.Again.Result != access.Same || !strings.Contains(string(all), want) {
-					t.Errorf("want the same answer and %s: %s", want, all)
+					t.Errorf("want the same decision and the text %s, got explanation %s", want, all)
 				}
 			}
 		})
@@ -100,7 +100,7 @@ func TestExplainSaysWhenAStepUpHelps(t *testing.T) {
 
 		about := slices.DeleteFunc(e.Advice, func(text string) bool { return !strings.Contains(text, "must sign in again") })
 		if got := strings.Join(about, "\n"); got != want {
-			t.Errorf("%s: %q, want %q", keys, got, want)
+			t.Errorf("rule with %s: advice = %q, want %q", keys, got, want)
 		}
 	}
 }
@@ -119,7 +119,7 @@ func TestAccessDependsOnTheClassAndTheDevice(t *testing.T) {
 
 	const want = " Their last sign-in has the acr phr. They last signed in on the device laptops/C02XK1."
 	if got := access.StandingText(resp.Users[0]); got != want || access.StandingText(resp.Users[1]) != "" {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("StandingText for ana = %q, want %q, and none for bob", got, want)
 	}
 }
 
@@ -160,7 +160,7 @@ func TestPreviewCountsTheRecordedRequestsWithoutADevice(t *testing.T) {
 
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, demanding("devices: laptops")), 10)
 	if err != nil || len(p.Losses) != 1 || p.Losses[0].Users[0].Requests != 1 {
-		t.Errorf("%v: %+v", err, p)
+		t.Errorf("Preview: error %v, result %+v; want one loss that affects 1 recorded request", err, p)
 	}
 }
 
@@ -169,6 +169,6 @@ func TestPreviewNamesAChangedDeviceAuthority(t *testing.T) {
 	l := company(t, demanding("devices: laptops"))
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, demanding("devices: laptops")+"id: serial\n"), 0)
 	if err != nil || !slices.Equal(p.Unjudged, []string{"id of DeviceAuthority/laptops"}) {
-		t.Errorf("%v: %+v", err, p)
+		t.Errorf("Preview: error %v, result %+v; want the id of DeviceAuthority/laptops listed as not evaluated", err, p)
 	}
 }

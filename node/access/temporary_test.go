@@ -52,7 +52,7 @@ func TestAccessKnowsMemberships(t *testing.T) {
 		{Groups: []string{"temporary/root"}}: "billing: yes billing#0",
 	} {
 		if resp := l.ask(t, req); !slices.Equal(text(resp), []string{want}) || len(resp.Warnings) > 0 {
-			t.Errorf("%v: %q and %q, want %q", req, text(resp), resp.Warnings, want)
+			t.Errorf("ListAccess(%v) = %q with warnings %q, want %q and no warnings", req, text(resp), resp.Warnings, want)
 		}
 	}
 }
@@ -82,7 +82,7 @@ func TestExplainKnowsMemberships(t *testing.T) {
 		all, _ := json.Marshal(e)
 		if err != nil || e.Again.Result != access.Same ||
 			slices.ContainsFunc(says, func(text string) bool { return !strings.Contains(string(all), text) }) {
-			t.Errorf("want %q: %s: %v", says, all, err)
+			t.Errorf("want the same decision and the texts %q, got explanation %s, error %v", says, all, err)
 		}
 	}
 
@@ -93,12 +93,12 @@ func TestExplainKnowsMemberships(t *testing.T) {
 		l.log.records = append(approvals, groups(6*time.Hour, "okta/eng"), member)
 		e, err := l.client().Explain(t.Context(), requestID)
 		if all, _ := json.Marshal(e); !strings.Contains(string(all), "by cem@example.com and bob@example.com until 2026") {
-			t.Errorf("two approvers: %s: %v", all, err)
+			t.Errorf("explanation with two approvers = %s (error %v), want both approvers named", all, err)
 		}
 	}
 
 	if _, err := l.client().Explain(t.Context(), id); err == nil || !strings.Contains(err.Error(), "query audit --membership "+id) {
-		t.Errorf("the id of the request for access: %v", err)
+		t.Errorf("Explain with the ID of an access request: got error %v, want advice to use query audit --membership", err)
 	}
 }
 
@@ -124,18 +124,18 @@ func TestATemporaryGroupCountsOnlyForItsRequesters(t *testing.T) {
 	resp := l.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/finance", "temporary/root"}})
 	if resp.Access[0].Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO || !slices.Equal(resp.Warnings,
 		[]string{"temporary/root is inactive: the user is not in any of its requester groups (okta/eng, okta/auditors)"}) {
-		t.Errorf("%v", resp)
+		t.Errorf("ListAccess = %v, want no access and a warning that temporary/root is inactive", resp)
 	}
 
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(onRequest, "okta/eng, ", "", 1)), 0)
 	if err != nil || !slices.Equal(subjectsOf(p.Losses), []string{"okta/eve"}) {
-		t.Errorf("without eve's group: %+v, %v", p, err)
+		t.Errorf("Preview of removing eve's group from the requesters = %+v, %v; want a loss for okta/eve", p, err)
 	}
 
 	p, err = l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(onRequest, "providers: [okta]",
 		"providers: [okta, google]", 1)), 0)
 	if err != nil || len(p.Gains) > 0 {
-		t.Errorf("with a provider that has no requesters: %+v, %v", p, err)
+		t.Errorf("Preview of adding a provider that has no requesters = %+v, %v; want no gains", p, err)
 	}
 }
 
@@ -143,6 +143,6 @@ func TestATemporaryGroupIsNotWhatTheProviderSaid(t *testing.T) {
 	t.Parallel()
 	got := access.SignInText(withMember(t).ask(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Users[0])
 	if !strings.HasSuffix(got, ": okta/eng. Through an access request, they are currently in temporary/root.") {
-		t.Error(got)
+		t.Errorf("SignInText = %q, want temporary/root listed separately from the provider's groups", got)
 	}
 }

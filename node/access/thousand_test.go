@@ -41,7 +41,7 @@ func BenchmarkThousandRoutes(b *testing.B) {
 			must.Do(b, err)
 			warnings, err := config.Review(docs, func(resource.Ref) bool { return true }, nil)
 			if err != nil || len(warnings) > 0 {
-				b.Fatal(warnings, err)
+				b.Fatalf("Review = %q, %v; want no warnings", warnings, err)
 			}
 		}
 	})
@@ -57,7 +57,7 @@ func BenchmarkThousandRoutes(b *testing.B) {
 		for b.Loop() {
 			p, err := l.client().Preview(b.Context(), change, 0)
 			if err != nil || len(p.Losses) < 1000 {
-				b.Fatal(p, err)
+				b.Fatalf("Preview = %v, %v; want at least 1000 losses", p, err)
 			}
 		}
 	})

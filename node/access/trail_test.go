@@ -70,11 +70,11 @@ func TestATrailHasAllThatAMemberDid(t *testing.T) {
 	for _, q := range trail.Queries() {
 		kinds = append(kinds, q.Kind)
 		if q.User != "okta/eve" || q.From.AsTime().After(found[1].Time) || q.To.AsTime().Before(now.Add(time.Hour)) {
-			t.Errorf("this query misses records: %v", q)
+			t.Errorf("query %v would miss records, want it to cover okta/eve for the whole membership", q)
 		}
 	}
 	if !slices.Equal(kinds, []string{"", "event"}) {
-		t.Errorf("the kinds of the queries: %q", kinds)
+		t.Errorf("query kinds = %q, want \"\" and \"event\"", kinds)
 	}
 }
 
@@ -88,13 +88,14 @@ func TestATrailIsNotGuessed(t *testing.T) {
 	for id, want := range map[string]fault.Kind{"0123": fault.Invalid, membership[:8]: fault.Conflict,
 		"ffffffff": fault.NotFound} {
 		if _, err := l.client().Trail(t.Context(), id); !fault.Is(err, want) {
-			t.Errorf("%s: %v, want %s", id, err, want)
+			t.Errorf("Trail(%s) returned error %v, want kind %s", id, err, want)
 		}
 	}
 
 	refused, err := l.client().Trail(t.Context(), membership)
 	if err != nil || refused.Approved() || len(refused.Queries()) > 0 || len(refused.Select(nil)) != 2 {
-		t.Errorf("a request that was refused: %+v, %v", refused, err)
+		t.Errorf("Trail of a refused request = %+v, %v; want it unapproved, with no queries and only its 2 steps",
+			refused, err)
 	}
 }
 
@@ -104,11 +105,11 @@ func TestTrailIgnoresCaseAndExplainsGroupNames(t *testing.T) {
 	l.log.records = []audit.Record{stepAt(0, "access.request")}
 
 	if trail, err := l.client().Trail(t.Context(), strings.ToUpper(membership)); err != nil || trail.ID != membership {
-		t.Errorf("an ID in upper case: %+v, %v", trail, err)
+		t.Errorf("Trail with an upper-case ID = %+v, %v; want the membership found", trail, err)
 	}
 	for _, group := range []string{"root", "dba", "temporary/release"} {
 		if _, err := l.client().Trail(t.Context(), group); err == nil || !strings.Contains(err.Error(), "for a group") {
-			t.Errorf("%s: %v, want advice for a group's name", group, err)
+			t.Errorf("Trail(%s) returned error %v, want advice for a group name", group, err)
 		}
 	}
 }

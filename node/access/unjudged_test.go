@@ -36,7 +36,7 @@ func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
 
 			admitted := strings.Contains(p.Headline, "cannot evaluate") || strings.Contains(p.Headline, "may affect other access")
 			if !slices.Contains(p.Unjudged, want) || !admitted || len(p.Notes) == 0 {
-				t.Errorf("%+v", p)
+				t.Errorf("preview = %+v, want %q listed as not evaluated, with a caveat in the headline and a note", p, want)
 			}
 		})
 	}
@@ -54,6 +54,6 @@ func TestHeadlineIncludesLeadersFindings(t *testing.T) {
 
 	const want = "This change affects administrative roles and removes access for keys or nodes"
 	if err != nil || p.Headline != want || len(p.Notes) > 0 {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want the headline %q and no notes", p, err, want)
 	}
 }

@@ -71,11 +71,12 @@ func TestUsageIsTheNewestOfAllAggregators(t *testing.T) {
 
 	for i, want := range []*timestamppb.Timestamp{daysAgo(3), daysAgo(40), nil} {
 		if a := m.resp.Access[i]; !a.LastOpenedAt.AsTime().Equal(want.AsTime()) {
-			t.Errorf("%v, want %v", a, want)
+			t.Errorf("access row = %v, want LastOpenedAt %v", a, want)
 		}
 	}
 	if !m.resp.LogSince.AsTime().Equal(daysAgo(300).AsTime()) || access.Unused(m.resp.Access) != 2 {
-		t.Errorf("%d are unused: %v", access.Unused(m.resp.Access), m.resp)
+		t.Errorf("unused rows = %d, want 2, and the log complete since 300 days ago; response: %v",
+			access.Unused(m.resp.Access), m.resp)
 	}
 }
 
@@ -124,7 +125,7 @@ func TestAccessIsUnusedOnlyIfNoRecordCanBeMissing(t *testing.T) {
 		notes := strings.Join(m.resp.UsageNotes, " ")
 		if !slices.Equal(got, strings.Fields(c.want)) || !strings.Contains(notes, c.note) ||
 			(notes == "") != (c.note == "") {
-			t.Errorf("%s: %v, want %s; notes %q, want %q", name, got, c.want, notes, c.note)
+			t.Errorf("%s: Used = %v, want %s; notes = %q, want %q", name, got, c.want, notes, c.note)
 		}
 	}
 }

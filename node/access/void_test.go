@@ -44,13 +44,14 @@ func TestVoidConditionIsNamedWithARemedyThatWorks(t *testing.T) {
 		yaml := withApp(tc.protocol, fmt.Sprintf("allow: [{%s}, {%s}]", tc.wide, tc.narrow))
 		said := voidWarnings(compileMesh(t, yaml))
 		if len(said) != 1 || !strings.Contains(said[0], tc.want) || !strings.Contains(warningsOf(t, yaml), said[0]) {
-			t.Errorf("%s beside %s: %q, want %q", tc.narrow, tc.wide, said, tc.want)
+			t.Errorf("rule {%s} with wider rule {%s}: warnings = %q, want one containing %q",
+				tc.narrow, tc.wide, said, tc.want)
 			continue
 		}
 
 		_, remedy, _ := strings.Cut(said[0], "overrides every allow: ")
 		if still := voidWarnings(compileMesh(t, yaml+"--- "+remedy+"\n")); len(still) > 0 {
-			t.Errorf("with %s: %q", remedy, still)
+			t.Errorf("warnings after adding the remedy %s = %q, want none", remedy, still)
 		}
 	}
 }
@@ -73,7 +74,7 @@ never:
 
 	for _, r := range config.Policy.RunTestsBy(tests, target.ForTests(config)) {
 		if !r.Pass || r.NotProven != "" {
-			t.Errorf("%+v", r)
+			t.Errorf("policy test result = %+v, want a proven pass", r)
 		}
 	}
 }
@@ -94,7 +95,7 @@ func TestEffectiveConditionsGetNoWarning(t *testing.T) {
 	} {
 		yaml := withApp("web", fmt.Sprintf("allow: [{%s}, {%s}]", rules[0], rules[1]))
 		if said := voidWarnings(compileMesh(t, yaml)); len(said) > 0 {
-			t.Errorf("%s: %q", rules, said)
+			t.Errorf("rules %s: warnings = %q, want none", rules, said)
 		}
 	}
 }
@@ -120,7 +121,7 @@ func TestVoidConditionsFollowChanges(t *testing.T) {
 
 		void := func(text string) bool { return strings.Contains(text, "the wider rule all allows") }
 		if slices.ContainsFunc(warnings, void) != step.want {
-			t.Errorf("step %d: %q", i, warnings)
+			t.Errorf("step %d: warnings = %q, want one about the wider rule = %v", i, warnings, step.want)
 		}
 		before = config
 	}
@@ -150,7 +151,7 @@ func TestNeverSaysWhatItHasNotProven(t *testing.T) {
 		must.Do(t, err)
 
 		if got := config.Policy.RunTestsBy(tests, target.ForTests(config))[0]; !got.Pass || got.NotProven != tc.want {
-			t.Errorf("%s: %+v, want %q", name, got, tc.want)
+			t.Errorf("%s: never test = %+v, want a pass with NotProven = %q", name, got, tc.want)
 		}
 	}
 }
@@ -168,7 +169,7 @@ func TestLargeRoutesAreCheckedWithinTheBudget(t *testing.T) {
 	for _, allow := range []string{strings.Join(paths, ", "),
 		"{authenticated: true, methods: read}, {mfa: 1h, users: [" + strings.Join(users, ", ") + "]}"} {
 		if said := voidWarnings(compileMesh(t, withApp("web", "allow: ["+allow+"]"))); len(said) > 0 {
-			t.Errorf("%.100s: %q", allow, said)
+			t.Errorf("rules %.100s: warnings = %q, want none", allow, said)
 		}
 	}
 }

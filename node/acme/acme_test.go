@@ -50,7 +50,7 @@ func TestEveryNodeServesWhatTheLeaderObtains(t *testing.T) {
 
 	nowhere := startCA(t, names, nobody, nobody, time.Hour)
 	mesh.Apply(nowhere.settings("http.example.org"))
-	mesh.Eventually("the status warns that a CA cannot verify the host", func() bool {
+	mesh.Eventually("the status warns that the CA cannot verify the host", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE && w.Subject == "http.example.org"
 		})
@@ -61,17 +61,17 @@ func TestEveryNodeServesWhatTheLeaderObtains(t *testing.T) {
 	mesh.Eventually("all nodes serve the certificate after HTTP-01", func() bool {
 		return http.issuedWhatAllServe(mesh, "http.example.org")
 	})
-	mesh.Eventually("a node without files serves what the mesh has obtained for a host", func() bool {
+	mesh.Eventually("a node without certificate files serves the ACME certificate", func() bool {
 		return fromCA(serves(asked, nodetest.EchoHost))
 	})
 	if fromCA(serves(mesh.In("eu-west"), nodetest.EchoHost)) {
-		t.Error("a node with a file for this host does not serve it")
+		t.Error("a node with a certificate file for the host serves the ACME certificate, want the file's certificate")
 	}
 
 	first := serves(asked, "http.example.org").SerialNumber
 	mesh.RevokeNode(stolen.Config().Name)
 	_ = stolen.AwaitEnd()
-	mesh.Eventually("the mesh replaces the private keys that a revoked proxy had", func() bool {
+	mesh.Eventually("the mesh has replaced the certificate whose private key the revoked proxy held", func() bool {
 		return http.issuedWhatAllServe(mesh, "http.example.org") &&
 			serves(asked, "http.example.org").SerialNumber.Cmp(first) != 0
 	})
@@ -84,14 +84,14 @@ func TestEveryNodeServesWhatTheLeaderObtains(t *testing.T) {
 
 	first = serves(asked, "alpn.example.org").SerialNumber
 	var leader *nodetest.Region
-	mesh.Eventually("the node that the CA asks does not lead", func() bool { // on a busy machine, it may have become the leader
+	mesh.Eventually("the node that receives the CA's challenges is not the leader", func() bool { // on a busy machine, it may have become the leader
 		if leader = mesh.Leader(); leader == asked {
 			_, _ = mesh.TryTransferLeadership("")
 		}
 		return leader != asked
 	})
 	leader.Stop()
-	mesh.Eventually("the next leader renews", func() bool {
+	mesh.Eventually("the new leader has renewed the certificate", func() bool {
 		return alpn.issuedWhatAllServe(mesh, "alpn.example.org") &&
 			serves(asked, "alpn.example.org").SerialNumber.Cmp(first) != 0
 	})

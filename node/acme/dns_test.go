@@ -48,10 +48,10 @@ func TestWildcardsAreVerifiedByDNS(t *testing.T) {
 			const nobody = "127.0.0.1:1"
 			ca := startCA(t, names, nobody, nobody, time.Hour)
 			mesh.Apply(ca.settings(`"*.apps.example.org"`))
-			mesh.Eventually("the node serves the certificate of the wildcard", func() bool {
+			mesh.Eventually("the node serves the wildcard certificate", func() bool {
 				return ca.issuedWhatAllServe(mesh, "any.apps.example.org")
 			})
-			mesh.Eventually("no record is left", func() bool { return len(zone.texts("_acme-challenge.apps.example.org.")) == 0 })
+			mesh.Eventually("the challenge's TXT record has been removed", func() bool { return len(zone.texts("_acme-challenge.apps.example.org.")) == 0 })
 		})
 	}
 }

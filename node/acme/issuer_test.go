@@ -81,10 +81,10 @@ func TestACertificateIsObtainedAfterAnOutage(t *testing.T) {
 	select {
 	case <-obtained:
 	case <-ctx.Done():
-		t.Errorf("no certificate after %d requests", asked.Load())
+		t.Errorf("timed out without a certificate after %d requests to the CA", asked.Load())
 	}
 	if left := m.Warnings(); len(left) > 0 || asked.Load() <= outage {
-		t.Errorf("after %d requests, the status says %v", asked.Load(), left)
+		t.Errorf("after %d requests, warnings = %v; want more than 12 requests and no warnings", asked.Load(), left)
 	}
 
 	stop()
@@ -133,7 +133,7 @@ func TestExternalAccountBinding(t *testing.T) {
 	warns("registering account")
 
 	setsKey(strings.NewReplacer("-", "+", "_", "/").Replace(key) + "AQ==\n")
-	mesh.Eventually("the node serves a certificate of the CA", func() bool {
+	mesh.Eventually("the node serves a certificate from the CA", func() bool {
 		return ca.issuedWhatAllServe(mesh, host)
 	})
 
@@ -143,6 +143,6 @@ func TestExternalAccountBinding(t *testing.T) {
 		return err
 	})
 	if err == nil || !strings.Contains(err.Error(), "refers to it") {
-		t.Errorf("delete the secret that Settings refer to: %v", err)
+		t.Errorf("delete a secret that Settings refers to: got error %v, want one containing \"refers to it\"", err)
 	}
 }

@@ -47,7 +47,7 @@ func TestANewLeaderReplacesWhatWasHalfWritten(t *testing.T) {
 	ended := files.manage(ctx)
 	want := []string{named("gone.example.org") + ".json", named("half.example.org") + ".json"}
 	if got := <-deleted; !slices.Equal(got, want) {
-		t.Errorf("deleted %q, want %q", got, want)
+		t.Errorf("deleted secrets = %q, want %q", got, want)
 	}
 
 	stop()
@@ -68,7 +68,7 @@ func TestCertmagicWaitsUntilCertificatesHaveTheNewKey(t *testing.T) {
 		m := acme.New(acme.Config{Leading: func() (store.Term, time.Time) { return 1, time.Time{} },
 			Views: oneView{v}})
 		if got := m.Hosts(); len(got) != want {
-			t.Errorf("while %s has the earlier key, certmagic runs for %q", waiting, got)
+			t.Errorf("while secret %s is still encrypted with the earlier key, Hosts = %q, want %d hosts", waiting, got, want)
 		}
 	}
 }
@@ -137,7 +137,7 @@ func writtenWhole(t *testing.T, revoked bool) {
 
 	ended := files.manage(ctx)
 	if got := <-end; got != "written" {
-		t.Errorf("the certificate was %s", got)
+		t.Errorf("the certificate was %s, want written", got)
 	}
 
 	notes := false
@@ -145,7 +145,8 @@ func writtenWhole(t *testing.T, revoked bool) {
 		notes = notes || strings.HasPrefix(at, "control/acme:certificates:")
 	}
 	if notes == revoked {
-		t.Errorf("certmagic's notes are there: %t; without them the next leader replaces the private key", notes)
+		t.Errorf("certmagic metadata exists = %t, want it missing only after a revocation, so that the next leader replaces the private key",
+			notes)
 	}
 	if err := <-ended; err != nil {
 		t.Error(err)

@@ -28,7 +28,7 @@ func TestHostKeepsItsCertificateWhileTheWildcardIsMissing(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	ended := files.manage(ctx)
 	if got := <-deleted; len(got) != 1 || got[0] != unused {
-		t.Errorf("deleted %q, want only %q", got, unused)
+		t.Errorf("deleted secrets = %q, want only %q", got, unused)
 	}
 
 	stop()
@@ -58,7 +58,7 @@ func TestWildcardIsDeletedAfterItsHostsHaveCertificates(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	ended := files.manage(ctx)
 	if first, second := <-events, <-events; first != "obtained" || second != "deleted" {
-		t.Errorf("got %s and then %s, want the deletion last", first, second)
+		t.Errorf("events were %s and then %s, want obtained and then deleted", first, second)
 	}
 
 	stop()

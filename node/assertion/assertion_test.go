@@ -37,7 +37,7 @@ func (m *mesh) read(token, host string) (jose.Header, map[string]any) {
 
 	payload, err := parsed.Verify(&set)
 	if err != nil {
-		m.t.Fatalf("by the key set of %s: %v", host, err)
+		m.t.Fatalf("verify the token with the JWKS of %s: %v", host, err)
 	}
 	var claims map[string]any
 	if err := json.Unmarshal(payload, &claims); err != nil {
@@ -62,10 +62,10 @@ func TestAssertionIsWhatTheProtocolSays(t *testing.T) {
 
 	header, claims := m.read(m.issue(issuer, ana(), "billing", "billing.example.com"), "billing.example.com")
 	if header.Algorithm != "ES256" || header.KeyID != m.active("").KID || header.ExtraHeaders["typ"] != "JWT" {
-		t.Errorf("header %+v", header)
+		t.Errorf("header = %+v, want ES256, the active key's ID and typ JWT", header)
 	}
 	if id, ok := claims["jti"].(string); !ok || len(id) < 16 {
-		t.Errorf("jti %v", claims["jti"])
+		t.Errorf("jti = %v, want a string of at least 16 characters", claims["jti"])
 	}
 
 	delete(claims, "jti")
@@ -83,7 +83,7 @@ func TestAssertionIsWhatTheProtocolSays(t *testing.T) {
 	if _, claims := m.read(m.issue(issuer, nobody, "payroll", "payroll.example.com"),
 		"payroll.example.com"); claims["aud"] != "urn:payroll" ||
 		!cmp.Equal(claims["groups"], []any{}) {
-		t.Errorf("a route's own audience, no groups: %v", claims)
+		t.Errorf("claims = %v, want the route's own audience urn:payroll and an empty list of groups", claims)
 	}
 }
 
@@ -143,11 +143,11 @@ func TestWhatIsUsedAgain(t *testing.T) {
 			second := m.issue(issuer, s, "billing", host)
 
 			if again := first == second; again != tc.again {
-				t.Errorf("used again: %t", again)
+				t.Errorf("cached token reused = %t, want %v", again, tc.again)
 			}
 			if header, claims := m.read(second, "billing.example.com"); header.KeyID != m.active("").KID ||
 				claims["sub"] != s.Identity.Subject {
-				t.Errorf("kid %s, sub %v", header.KeyID, claims["sub"])
+				t.Errorf("token has kid %s and sub %v, want the active key and the current subject", header.KeyID, claims["sub"])
 			}
 		})
 	}
@@ -177,7 +177,8 @@ assertion: {groups: all}
 			_, claims := m.read(m.issue(issuer, who, route, "billing.example.com"), "billing.example.com")
 			if missing := claims["groups_incomplete"] == true; !cmp.Equal(claims["groups"], any(want)) ||
 				missing != (len(want) < 3) {
-				t.Errorf("%s: groups %v, incomplete %t", route, claims["groups"], missing)
+				t.Errorf("route %s: groups = %v, groups_incomplete = %t; want %v, marked incomplete if any group is omitted",
+					route, claims["groups"], missing, want)
 			}
 		}
 	}
@@ -195,10 +196,10 @@ func TestANodeCannotSpeakToAnotherApplication(t *testing.T) {
 		"unknown.example.com"} {
 		body, _ := assertion.JWKS(m.view, host)
 		if strings.Contains(string(body), m.active("billing").KID) {
-			t.Errorf("%s is shown the key of billing's nodes", host)
+			t.Errorf("the JWKS of %s contains the key of billing's nodes, want it only on billing's host", host)
 		}
 		if !strings.Contains(string(body), m.active("").KID) {
-			t.Errorf("%s is not shown the key for every route", host)
+			t.Errorf("the JWKS of %s lacks the key of the nodes that serve every route", host)
 		}
 	}
 }
@@ -251,7 +252,7 @@ func TestWithoutAKeyNothingIsAsserted(t *testing.T) {
 			change(m)
 			told, err := issuer.For(m.view, ana(), route, "billing.example.com")
 			if !fault.Is(err, fault.Unavailable) || told.Token != "" {
-				t.Errorf("%q, %v", told.Token, err)
+				t.Errorf("For = %q, %v; want no token and Unavailable", told.Token, err)
 			}
 		})
 	}
@@ -282,7 +283,8 @@ func TestManyAtOnce(t *testing.T) {
 				}
 				if parsed, err := jose.ParseSignedCompact(told.Token, []jose.SignatureAlgorithm{jose.ES256}); err != nil ||
 					parsed.Signatures[0].Protected.KeyID != kid {
-					t.Errorf("signed by another view's key: %v", err)
+					t.Errorf("the token does not parse (error %v) or has the wrong key ID, want the active key of the caller's view",
+						err)
 					return
 				}
 			}
@@ -350,11 +352,11 @@ func TestClassAndDeviceAreAssertedAndNeverTakenFromAnotherToken(t *testing.T) {
 			want["device"] = map[string]any{"authority": tc.authority, "id": tc.id, "serial": tc.serial}
 		}
 		if diff := cmp.Diff(want, map[string]any{"acr": claims["acr"], "device": claims["device"]}); diff != "" {
-			t.Errorf("%v: %s", tc, diff)
+			t.Errorf("case %v: acr and device claims mismatch (-want +got):\n%s", tc, diff)
 		}
 
 		if m.issue(issuer, subject(), "billing", "billing.example.com") != token {
-			t.Errorf("%v: the token is not used again", tc)
+			t.Errorf("case %v: a second identical call got a new token, want the cached one", tc)
 		}
 	}
 }

@@ -42,7 +42,7 @@ func TestKeySetHoldsWhatVerifies(t *testing.T) {
 		var kids []string
 		for _, k := range set.Keys {
 			if k.Algorithm != "ES256" || k.Use != "sig" || !k.IsPublic() || !k.Valid() {
-				t.Errorf("key %+v", k)
+				t.Errorf("JWKS entry = %+v, want a valid public ES256 signing key", k)
 			}
 			kids = append(kids, k.KeyID)
 		}
@@ -52,12 +52,12 @@ func TestKeySetHoldsWhatVerifies(t *testing.T) {
 	both := []string{old, next}
 	slices.Sort(both)
 	if diff := cmp.Diff(both, kids()); diff != "" {
-		t.Errorf("announced and active:\n%s", diff)
+		t.Errorf("key IDs with an announced and an active key mismatch (-want +got):\n%s", diff)
 	}
 
 	m.promote(next)
 	if diff := cmp.Diff(both, kids()); diff != "" {
-		t.Errorf("verify-only and active:\n%s", diff)
+		t.Errorf("key IDs with a verify-only and an active key mismatch (-want +got):\n%s", diff)
 	}
 
 	m.commit(func(c *keyring.Contents) {
@@ -66,12 +66,12 @@ func TestKeySetHoldsWhatVerifies(t *testing.T) {
 		c.SigningKeys[old] = &k
 	})
 	if diff := cmp.Diff([]string{next}, kids()); diff != "" {
-		t.Errorf("retired:\n%s", diff)
+		t.Errorf("key IDs after the old key retired mismatch (-want +got):\n%s", diff)
 	}
 
 	m.commit(func(c *keyring.Contents) { clear(c.SigningKeys) })
 	if body, _ := assertion.JWKS(m.view, "payroll.example.com"); string(body) != `{"keys":[]}` {
-		t.Errorf("no key: %s", body)
+		t.Errorf("JWKS without signing keys = %s, want an empty list of keys", body)
 	}
 }
 
@@ -94,7 +94,8 @@ upstreams: [{url: http://10.0.0.7:8080}]
 		for host, own := range map[string]bool{"scada.example.com": true, "any.example.com": true,
 			"payroll.example.com": false, "auth.example.com": false} {
 			if body, _ := assertion.JWKS(m.view, host); bytes.Contains(body, []byte(kid)) != (own || !private) {
-				t.Errorf("private: %v: the key set of %s, with the node's key %s: %s", private, host, kid, body)
+				t.Errorf("private = %v: the JWKS of %s should contain the key %s only if the region is not private or the host is its own; got %s",
+					private, host, kid, body)
 			}
 		}
 	}
@@ -114,34 +115,34 @@ func TestKeySetIsServedForCaches(t *testing.T) {
 	}
 	for k, v := range want {
 		if got := first.Header.Get(k); got != v || first.StatusCode != http.StatusOK {
-			t.Errorf("%d, %s: %q", first.StatusCode, k, got)
+			t.Errorf("status = %d and header %s = %q, want 200 and %q", first.StatusCode, k, got, v)
 		}
 	}
 
 	m.commit(func(*keyring.Contents) {})
 	if again := m.get(h, http.MethodGet, url,
 		http.Header{"If-None-Match": {`"x", ` + etag}}); again.StatusCode != http.StatusNotModified {
-		t.Errorf("the same keys in another view: %d", again.StatusCode)
+		t.Errorf("conditional GET with unchanged keys in a new view: status = %d, want 304", again.StatusCode)
 	}
 
 	m.announce("billing")
 	if again := m.get(h, http.MethodGet, url,
 		http.Header{"If-None-Match": {etag}}); again.StatusCode != http.StatusOK ||
 		again.Header.Get("ETag") == etag {
-		t.Errorf("another key: %d", again.StatusCode)
+		t.Errorf("conditional GET after a new key: status = %d, want 200 with a new ETag", again.StatusCode)
 	}
 
 	for method, status := range map[string]int{http.MethodHead: 200, http.MethodOptions: 204,
 		http.MethodPost: 405, http.MethodDelete: 405} {
 		if got := m.get(h, method, url, nil); got.StatusCode != status ||
 			got.Header.Get("Access-Control-Allow-Origin") != "*" {
-			t.Errorf("%s: %d", method, got.StatusCode)
+			t.Errorf("%s: status = %d, want %d with Access-Control-Allow-Origin: *", method, got.StatusCode, status)
 		}
 	}
 
 	if got := m.get(assertion.JWKSHandler(func() *state.View { return nil }), http.MethodGet,
 		url, nil); got.StatusCode != http.StatusServiceUnavailable {
-		t.Errorf("before the first view: %d", got.StatusCode)
+		t.Errorf("status before the first view = %d, want 503", got.StatusCode)
 	}
 }
 
@@ -173,7 +174,7 @@ func TestDocument(t *testing.T) {
 		"https://billing.example.com:443": 200,
 	} {
 		if got := m.get(h, http.MethodGet, url, nil); got.StatusCode != status {
-			t.Errorf("%s: %d", url, got.StatusCode)
+			t.Errorf("GET %s: status = %d, want %d", url, got.StatusCode, status)
 		}
 	}
 
@@ -182,6 +183,6 @@ func TestDocument(t *testing.T) {
 	w := httptest.NewRecorder()
 	h.ServeHTTP(w, r)
 	if w.Code != http.StatusBadRequest {
-		t.Errorf("a port that is none: %d", w.Code)
+		t.Errorf("status with a malformed port in the Host header = %d, want 400", w.Code)
 	}
 }

@@ -35,7 +35,7 @@ func startEtcd(t *testing.T) string {
 	select {
 	case <-server.Server.ReadyNotify():
 	case <-time.After(time.Minute):
-		t.Fatal("etcd is not ready")
+		t.Fatal("etcd did not become ready within a minute")
 	}
 	return "http://" + server.Clients[0].Addr().String()
 }
@@ -59,10 +59,10 @@ func TestOneMeshIsMadeInAnEngine(t *testing.T) {
 
 			made, err := bootstrap.Init(t.Context(), first)
 			if err != nil || made.MeshID == "" || made.Profile.Mesh != made.MeshID {
-				t.Fatalf("made %+v, %v", made, err)
+				t.Fatalf("Init = %+v, %v; want a mesh ID and a profile for that mesh", made, err)
 			}
 			if _, err := bootstrap.Init(t.Context(), again); !fault.Is(err, fault.Conflict) {
-				t.Errorf("a second mesh: error %v, want Conflict", err)
+				t.Errorf("second Init on the same store: got error %v, want Conflict", err)
 			}
 		})
 	}

@@ -108,7 +108,7 @@ func TestRecoverKeepsRevocationsMadeWithoutQuorum(t *testing.T) {
 		t.Errorf("listed revocations (-want +got):\n%s", diff)
 	}
 	if slices.ContainsFunc(pending.Admins, func(a *iapmeshv1.Admin) bool { return a.Id == admin }) {
-		t.Error("confirming would reactivate the revoked administrator")
+		t.Error("the pending restore lists the revoked administrator, so confirming would reactivate it; want it omitted")
 	}
 
 	mesh.Confirm()

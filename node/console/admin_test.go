@@ -74,7 +74,7 @@ func signIn(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, user string)
 	t.Helper()
 	a := stranger(t, mesh, at)
 	if page := a.triesToSignIn(user); page.StatusCode != http.StatusOK || page.Request.URL.Path != "/keys" {
-		t.Fatalf("%s signs in: %s at %s: %s", user, page.Status, page.Request.URL, page.text)
+		t.Fatalf("sign-in of %s ended with %s at %s, want 200 at /keys: %s", user, page.Status, page.Request.URL, page.text)
 	}
 	return a
 }
@@ -83,7 +83,7 @@ func (a *admin) token() string {
 	a.t.Helper()
 	c, ok := a.browser.Cookie(a.at.Console("/"), session.Cookie)
 	if !ok {
-		a.t.Fatal("the browser has no session")
+		a.t.Fatal("the browser has no console session cookie")
 	}
 	return c.Value
 }
@@ -124,7 +124,7 @@ func (a *admin) sees(path string, words ...string) (page answer) {
 	a.t.Helper()
 	defer func() {
 		if a.t.Failed() {
-			a.t.Logf("%s said: %s", path, page.text)
+			a.t.Logf("last text of page %s: %s", path, page.text)
 		}
 	}()
 	a.mesh.Eventually(path+" says "+strings.Join(words, "; "), func() bool {
@@ -143,7 +143,7 @@ func (a *admin) sees(path string, words ...string) (page answer) {
 // values; the field named "file" is uploaded as a file.
 func (a *admin) posts(path string, fields ...string) (page answer) {
 	a.t.Helper()
-	a.mesh.Eventually("a leader answers", func() bool {
+	a.mesh.Eventually("a leader is available to handle the form", func() bool {
 		page = a.postsOnce(path, fields...)
 		return page.StatusCode != http.StatusServiceUnavailable
 	})
@@ -173,7 +173,7 @@ func (a *admin) changes(path string, fields ...string) string {
 	a.t.Helper()
 	page := a.posts(path, fields...)
 	if page.StatusCode != http.StatusSeeOther {
-		a.t.Fatalf("POST %s %q: %s: %s", path, fields, page.Status, page.text)
+		a.t.Fatalf("POST %s %q: status = %s, want 303: %s", path, fields, page.Status, page.text)
 	}
 	return page.Header.Get("Location")
 }
@@ -183,7 +183,7 @@ func (p answer) field(t *testing.T, name string) string {
 	t.Helper()
 	found := regexp.MustCompile(`name="` + name + `" value="([^"]*)"`).FindStringSubmatch(p.html)
 	if found == nil {
-		t.Fatalf("no field %s: %s", name, p.text)
+		t.Fatalf("the page has no form field %s: %s", name, p.text)
 	}
 	return html.UnescapeString(found[1])
 }
@@ -200,7 +200,7 @@ func (a *admin) watches(path string) events {
 	a.t.Cleanup(cancel)
 	resp, err := a.send(ctx, http.MethodGet, path, nil, "Accept", "text/event-stream")
 	if err != nil || resp.Header.Get("Content-Type") != "text/event-stream" {
-		a.t.Fatalf("stream of %s: %v, %v", path, resp, err)
+		a.t.Fatalf("open the event stream of %s: response %v, error %v; want text/event-stream", path, resp, err)
 	}
 	return events{a.t, bufio.NewScanner(resp.Body)}
 }

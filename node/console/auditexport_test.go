@@ -32,7 +32,7 @@ func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 	viewer.sees("/connections/5c35/end", "is not a connection ID")
 
 	if !strings.Contains(page.html, `formaction="/audit.csv">Export as CSV</button>`) {
-		t.Errorf("no button sends the form to the export: %s", page.html)
+		t.Errorf("the audit page has no \"Export as CSV\" button: %s", page.html)
 	}
 
 	link := "/audit.csv?q=/down&route=&answer=&from=dates&zone=Asia/Tokyo&first=" + day(-1) + "&last=" + day(1)
@@ -42,14 +42,15 @@ func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 	if err != nil || len(rows) != 3 || rows[2][8] != "/down/=1+1" || file.ContentLength != int64(len(file.html)) ||
 		!regexp.MustCompile(`^attachment; filename="audit-\w+.csv"$`).MatchString(
 			file.Header.Get("Content-Disposition")) {
-		t.Errorf("%s: %v, %v: %s", link, err, file.Header, file.html)
+		t.Errorf("GET %s: parse error %v, headers %v; want a CSV attachment with a header and 2 rows, got: %s",
+			link, err, file.Header, file.html)
 	}
 
 	if page := viewer.get("/audit.csv?first=soon"); page.StatusCode != http.StatusBadRequest {
-		t.Errorf("an export with a wrong date: %s", page.Status)
+		t.Errorf("export with an invalid date: status = %s, want 400", page.Status)
 	}
 	if page := stranger(t, viewer.mesh, viewer.at).get(link); page.StatusCode != http.StatusForbidden {
-		t.Errorf("a stranger's export: %s", page.Status)
+		t.Errorf("export without a session: status = %s, want 403", page.Status)
 	}
 
 	for _, path := range []string{"/.iapmesh/access/none", "/.iapmesh/requests/none", "/.iapmesh/none"} {

@@ -19,7 +19,7 @@ func TestAuditPageCoversKeysRefusalsAndChanges(t *testing.T) {
 	successor := mesh.RotateKey(leaked).ID
 	mesh.RevokeKey(leaked, iapmeshv1.Cascade_CASCADE_KEEP)
 	if err := mesh.TryJoin("intruder", "edge"); err == nil {
-		t.Fatal("a node joined with a revoked key")
+		t.Fatal("a node joined with a revoked key, want the join rejected")
 	}
 
 	join := "Key edge (" + leaked + ")"
@@ -27,7 +27,7 @@ func TestAuditPageCoversKeysRefusalsAndChanges(t *testing.T) {
 		page := owner.sees(path, "under the key edge", "Issued key edge", "Rotated key edge", "Revoked key edge",
 			join, "--key edge")
 		if strings.Contains(page.html, `<p class="note warnbg">`) {
-			t.Errorf("%s warns about a complete answer: %s", path, page.text)
+			t.Errorf("%s shows a warning although the result is complete: %s", path, page.text)
 		}
 	}
 	owner.sees("/audit?answer=deny", join, "Tried to join the mesh")
@@ -40,12 +40,12 @@ func TestAuditPageCoversKeysRefusalsAndChanges(t *testing.T) {
 	}
 	file := owner.get("/audit.csv?key=edge")
 	if !strings.Contains(file.html, ",join,refused,,"+leaked) || strings.Contains(file.html, "INCOMPLETE") {
-		t.Errorf("the export is:\n%s", file.html)
+		t.Errorf("CSV export lacks the refused join or is marked INCOMPLETE:\n%s", file.html)
 	}
 
 	page = owner.sees("/audit?answer=signin", `Unknown kind "signin": did you mean "sign_in"?`)
 	if !strings.Contains(page.html, `<p class="note warnbg">`) {
-		t.Errorf("the message is not a warning: %s", page.html)
+		t.Errorf("the message about the unknown kind is not styled as a warning: %s", page.html)
 	}
 	owner.sees("/audit?region=eu-wset", `Unknown region "eu-wset": did you mean "eu-west"?`)
 

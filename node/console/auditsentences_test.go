@@ -40,7 +40,7 @@ func TestAuditRowsAreSentencesWithFoldedFollowUps(t *testing.T) {
 		excluded, "Removed an old gossip key")
 	for _, field := range []string{"gone:", "grace:", "reauthenticate:"} {
 		if strings.Contains(page.text, field) {
-			t.Errorf("the list shows the field %q: %s", field, page.text)
+			t.Errorf("the audit list shows the raw field %q, want only sentences: %s", field, page.text)
 		}
 	}
 
@@ -49,7 +49,7 @@ func TestAuditRowsAreSentencesWithFoldedFollowUps(t *testing.T) {
 	_, fold, _ := strings.Cut(html.UnescapeString(row), "<details")
 	if !strings.Contains(fold, excluded) || !strings.Contains(fold, "Removed an old gossip key") ||
 		strings.Count(page.text, excluded) != 1 {
-		t.Errorf("the leader's work is not folded under the quarantine: %s", page.text)
+		t.Errorf("the leader's follow-up key rotations are not folded under the quarantine row: %s", page.text)
 	}
 
 	link := recordLinkAfter(t, page, "Blocked "+mallory)
@@ -60,7 +60,7 @@ func TestAuditRowsAreSentencesWithFoldedFollowUps(t *testing.T) {
 		"Searched the audit log: "), "detail.action audit.search")
 
 	if page := stranger(t, mesh, west).get(link); strings.Contains(page.text, mallory) {
-		t.Errorf("a record is shown without a console role: %s", page.text)
+		t.Errorf("a signed-out user can read an audit record, want it hidden: %s", page.text)
 	}
 	for path, want := range map[string]int{
 		link + "999":             http.StatusNotFound,

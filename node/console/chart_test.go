@@ -16,7 +16,7 @@ func TestChartDistinguishesGapsFromZero(t *testing.T) {
 	const want = "[{0.00% 50.00% true} {75.00% 25.00% false}] " +
 		"[{75.00% 50.00% 50.00% 18:00: 5 2030-01-01T18:00:00Z}]"
 	if got := fmt.Sprint(c.Gaps, c.Medians); got != want {
-		t.Errorf("got  %s\nwant %s", got, want)
+		t.Errorf("chart gaps and medians:\ngot  %s\nwant %s", got, want)
 	}
 }
 
@@ -39,6 +39,6 @@ func TestTheChartHasAxesWithRoundValues(t *testing.T) {
 		"{85.00% 00:15 2030-01-02T00:15:00Z}] [{10.00% 98.00% 2.00% 23:30: 1 2030-01-01T23:30:00Z} " +
 		"{50.00% 25.00% 75.00% 23:54: 150 2030-01-01T23:54:00Z}]"
 	if got := fmt.Sprint(c.Counts, c.Clocks, c.Bars); got != want {
-		t.Errorf("got  %s\nwant %s", got, want)
+		t.Errorf("chart axes and bars:\ngot  %s\nwant %s", got, want)
 	}
 }

@@ -76,7 +76,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 
 	preview := b.posts("/access/change", "file", openBilling)
 	if !strings.Contains(preview.text, "grants access to billing for 2 users") || strings.Contains(preview.html, `value="apply"`) {
-		t.Errorf("a viewer's preview: %s", preview.text)
+		t.Errorf("a viewer's preview should show who gains access and have no apply button: %s", preview.text)
 	}
 
 	forOperators := [][]string{
@@ -97,7 +97,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 		for _, form := range forms {
 			page := b.posts(form[0], form[1:]...)
 			if page.StatusCode != http.StatusForbidden || !strings.Contains(page.text, bob+" has the role "+role) {
-				t.Errorf("%s, %q: %s: %s", role, form[:3], page.Status, page.text)
+				t.Errorf("as %s, form %q: status = %s, want 403 naming the role: %s", role, form[:3], page.Status, page.text)
 			}
 		}
 	}
@@ -108,7 +108,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	for _, path := range []string{"/sessions", "/sessions/block?user=" + mallory, "/keys/spare", "/keys/spare/revoke",
 		"/session-keys", "/nodes/edge-1", "/nodes/edge-1/stop"} {
 		if page := b.sees(path, "Your role is viewer"); strings.Contains(page.html, `name="do"`) {
-			t.Errorf("%s has a button for a viewer", path)
+			t.Errorf("%s shows an action button to a viewer, want none", path)
 		}
 	}
 
@@ -119,7 +119,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	}
 	mesh.In("us-east").EventuallyRefuses(user)
 	if r := recorded(t, mesh, bob, "key.suspend"); !strings.HasPrefix(r.Actor.Subject, "dev/") {
-		t.Errorf("recorded as %+v", r.Actor)
+		t.Errorf("actor of the key.suspend record = %+v, want a dev/ subject", r.Actor)
 	}
 
 	mesh.SetConsoleRoles("owners: [dev/finance]")
@@ -146,7 +146,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 		b.changes(form[0], form[1:]...)
 	}
 	if got := mesh.Key(key.ID).Key.State; got != iapmeshv1.KeyState_KEY_STATE_REVOKED {
-		t.Errorf("the key is %s", got)
+		t.Errorf("key state = %s, want revoked", got)
 	}
 
 	mesh.SetConsoleRoles("owners: [dev/engineering]")
@@ -159,7 +159,8 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 		Replace(mesh.Configuration()))
 	refusal := stranger(t, mesh, b.at).triesToSignIn(ana)
 	if refusal.StatusCode != http.StatusForbidden || !strings.Contains(refusal.text, "Your groups are unknown") {
-		t.Errorf("without groups: %s: %s", refusal.Status, refusal.text)
+		t.Errorf("sign-in without a groups claim: status = %s, want 403 with \"Your groups are unknown\": %s",
+			refusal.Status, refusal.text)
 	}
 	signIn(t, mesh, b.at, "bob@example.com") // a role by email needs no groups
 }
@@ -172,7 +173,7 @@ func TestPreviewWarnsOfAZeroDuration(t *testing.T) {
 
 	page := signIn(t, mesh, mesh.In("eu-west"), ana).posts("/access/change", "file", openBilling+"timeout: 0s\n")
 	if !strings.Contains(page.text, "timeout: 0s is the same as leaving the field out") {
-		t.Errorf("%s: %s", page.Status, page.text)
+		t.Errorf("the preview (%s) lacks the warning about timeout: 0s: %s", page.Status, page.text)
 	}
 }
 
@@ -194,24 +195,25 @@ func TestAChangeNeverOverwritesSomebodyElses(t *testing.T) {
 		again := apply(shown)
 		if again.StatusCode != http.StatusConflict || !strings.Contains(again.text, "- title: Theirs") &&
 			!strings.Contains(again.text, "-title: Theirs") || again.field(t, "reason") != "the audit is over" {
-			t.Fatalf("%s meanwhile: %s: %s", name, again.Status, again.text)
+			t.Fatalf("apply after the route was %s concurrently: status = %s, want 409 with the other change and the reason kept: %s",
+				name, again.Status, again.text)
 		}
 		if page := apply(again); page.StatusCode != http.StatusSeeOther {
-			t.Fatalf("after a second look: %s: %s", page.Status, page.text)
+			t.Fatalf("apply of the refreshed preview: status = %s, want 303: %s", page.Status, page.text)
 		}
 	}
 	if r := recorded(t, mesh, ana, "apply"); r.Detail["reason"] != "the audit is over" {
-		t.Errorf("recorded: %v", r.Detail)
+		t.Errorf("detail of the apply record = %v, want the reason \"the audit is over\"", r.Detail)
 	}
 
 	old := "# base: " + strings.Repeat("00", 32) + "\n" + openBilling
 	if page := a.posts("/access/change", "file", old); page.StatusCode != http.StatusConflict {
-		t.Errorf("a file that was read before the last change: %s: %s", page.Status, page.text)
+		t.Errorf("upload of a file with an outdated base: status = %s, want 409: %s", page.Status, page.text)
 	}
 
 	shown := a.posts("/access/change", "file", openBilling+"title: Mine\n")
 	if page := a.posts("/access/change", "do", "apply", "again", shown.field(t, "again")); page.StatusCode != http.StatusBadRequest {
-		t.Errorf("a form without bases: %s: %s", page.Status, page.text)
+		t.Errorf("apply without the bases field: status = %s, want 400: %s", page.Status, page.text)
 	}
 }
 
@@ -231,7 +233,7 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 
 	mesh.Cut("ap-south")
 	if !overview.until("ap-south-1 cannot reach a leader. This page shows data from") {
-		t.Fatal("the overview's stream has ended")
+		t.Fatal("the overview's event stream ended before it reported that no leader is reachable")
 	}
 
 	mesh.OutlastSilence()
@@ -253,7 +255,7 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	a.sees("/keys/bootstrap", old, "us-east-1 us-east unknown")
 	a.sees("/audit", old, "The audit log cannot be read")
 	if page := a.get("/audit.csv"); page.StatusCode != http.StatusServiceUnavailable {
-		t.Errorf("an export without an aggregator: %s: %s", page.Status, page.text)
+		t.Errorf("export without a reachable aggregator: status = %s, want 503: %s", page.Status, page.text)
 	}
 	signIn(t, mesh, south, bob).sees("/keys", old)
 
@@ -262,17 +264,17 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	page := elsewhere.sees("/", "2 of 3 regions are serving users", "No other proxy serves ap-south",
 		"If one more control node stops")
 	if strings.Contains(page.text, "No proxy in ap-south is working") {
-		t.Errorf("one node that is down is two problems: %s", page.text)
+		t.Errorf("the overview reports one unreachable node as two problems, want one: %s", page.text)
 	}
 	if file := elsewhere.get("/audit.csv"); !strings.Contains(file.html, "Z,INCOMPLETE,") ||
 		!strings.Contains(file.html, "No response from ap-south-1") {
-		t.Errorf("an export while a proxy is silent: %.600s", file.html)
+		t.Errorf("export while a proxy is unreachable = %.600s, want it marked INCOMPLETE and naming ap-south-1", file.html)
 	}
 
 	filling := elsewhere.watches(change)
 	mesh.Heal("ap-south")
 	if !filling.until("in force on 3 of 3 nodes") {
-		t.Fatal("the stream of the change has ended")
+		t.Fatal("the change's event stream ended before the change was in force on 3 of 3 nodes")
 	}
 }
 
@@ -362,7 +364,7 @@ func TestASessionFromTheSecondInWhichThePageWasLoadedIsAnnounced(t *testing.T) {
 	loaded := strconv.FormatInt(time.Now().UnixNano(), 10)
 	mesh.In("eu-west").SignIn(bob)
 	if !a.watches("/sessions?q=bob&loaded=" + loaded).until("Show 1 new session") {
-		t.Error("the stream ended")
+		t.Error("the event stream ended without announcing the new session")
 	}
 }
 
@@ -376,21 +378,21 @@ func TestSessionsOfTheConsoleEnd(t *testing.T) {
 	b := signIn(t, mesh, west, bob) // a viewer, who may end no other session
 	thief := stranger(t, mesh, east).has(b.token())
 	if !thief.isSignedIn() {
-		t.Fatal("a session does not count on another control node")
+		t.Fatal("the session is rejected by another control node, want it accepted")
 	}
 	b.sees("/sign-out", "Sign out of the console?")
 	watching := thief.watches("/")
 	b.posts("/sign-out")
 	b.sees("/sign-out", "You are not signed in")
 	if watching.until("expired") || thief.isSignedIn() {
-		t.Error("a copy of the cookie works after the sign-out, or its page would sign in again by itself")
+		t.Error("after sign-out, a copied cookie still works or its open page got the \"expired\" event that signs in again; want neither")
 	}
 
 	b = signIn(t, mesh, west, bob)
 	subject := west.SignIn(bob).Subject
 	mesh.Block(subject)
 	if b.isSignedIn() || stranger(t, mesh, west).triesToSignIn(bob).StatusCode != http.StatusForbidden {
-		t.Error("a blocked user opens the console")
+		t.Error("a blocked user can still use the console or sign in to it, want both refused")
 	}
 	mesh.Eventually("the refusal is recorded with its cause", func() bool {
 		return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{User: bob}), func(r *iapmeshv1.QueryResponse) bool {
@@ -402,16 +404,16 @@ func TestSessionsOfTheConsoleEnd(t *testing.T) {
 	a := signIn(t, mesh, west, ana)
 	a.sees(a.changes("/sessions", "do", "unblock", "value", subject), "in force on 3 of 3 nodes")
 	if b.isSignedIn() || !signIn(t, mesh, west, bob).isSignedIn() {
-		t.Error("after a block, only a new sign-in must count")
+		t.Error("after unblocking, the old session works or a new sign-in fails; want only the new sign-in to work")
 	}
 
 	watching = a.watches("/")
 	mesh.Drift(time.Hour)
 	if !watching.until("event: expired") || a.isSignedIn() {
-		t.Error("a session outlasts its hour")
+		t.Error("the session is still valid after an hour, or its page got no \"expired\" event")
 	}
 	if page := a.posts("/keys/bootstrap", "do", "suspend"); !strings.Contains(page.text, "Nothing was changed") {
-		t.Errorf("a form after the session's end: %s", page.text)
+		t.Errorf("form posted with an expired session = %s, want \"Nothing was changed\"", page.text)
 	}
 }
 
@@ -424,14 +426,14 @@ func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
 	a := signIn(t, mesh, west, ana)
 
 	if page := stranger(t, mesh, west).triesToSignIn(mallory); page.StatusCode != http.StatusForbidden {
-		t.Errorf("a user without a role: %s", page.Status)
+		t.Errorf("sign-in of a user without a role: status = %s, want 403", page.Status)
 	}
 	if r := recorded(t, mesh, mallory, "console.sign_in"); r.Decision != audit.Deny ||
 		r.Detail[diag.DetailCause] == "" {
-		t.Errorf("recorded: %+v", r)
+		t.Errorf("sign-in record of the user without a role = %+v, want a denial with a cause", r)
 	}
 	if r := recorded(t, mesh, ana, "console.sign_in"); r.Decision != audit.Allow || r.Detail["role"] != "owner" {
-		t.Errorf("recorded: %+v", r)
+		t.Errorf("sign-in record of the owner = %+v, want an allow with the role owner", r)
 	}
 
 	// An application is on the same site as the console, so the browser sends the cookie.
@@ -441,11 +443,11 @@ func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
 		page := a.read(a.send(t.Context(), http.MethodPost, "/keys/bootstrap", strings.NewReader(form),
 			append(from, "Content-Type", "application/x-www-form-urlencoded", "Sec-Fetch-Dest", "document")...))
 		if page.StatusCode != http.StatusForbidden {
-			t.Errorf("a form with %q: %s", from, page.Status)
+			t.Errorf("cross-origin form with headers %q: status = %s, want 403", from, page.Status)
 		}
 	}
 	if page := a.get("/audit", "Sec-Fetch-Site", "same-site", "Sec-Fetch-Dest", "empty"); page.StatusCode != http.StatusForbidden {
-		t.Errorf("a script of an application loads a page: %s", page.Status)
+		t.Errorf("same-site fetch of a console page by a script: status = %s, want 403", page.Status)
 	}
 	a.sees("/keys/bootstrap?do=suspend", "bootstrap active")
 
@@ -453,7 +455,7 @@ func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
 	west.SignIn(mallory).Visit(west, nodetest.FinanceHost, "/"+url.PathEscape("<img src=x>\u202egnp.exe")).Body.Close()
 	page := a.sees("/audit?answer=deny&route=billing", "<img src=x>")
 	if strings.Contains(page.html, "<img") || strings.Contains(page.html, "\u202e") {
-		t.Errorf("a path is not made harmless: %s", page.html)
+		t.Errorf("the audit page contains a request path's HTML or bidi override unescaped: %s", page.html)
 	}
 
 	for _, path := range []string{"/audit?q=", "/audit?route=", "/access/user?q=", "/sessions?q=", "/sessions/block?user=",
@@ -463,7 +465,8 @@ func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
 		policy := page.Header.Get("Content-Security-Policy")
 		if page.StatusCode >= 500 || strings.Contains(page.html, "<script>") || !strings.HasPrefix(policy, "default-src 'none'") ||
 			strings.Contains(policy, "unsafe") || !strings.Contains(policy, "frame-ancestors 'none'") {
-			t.Errorf("%s: %s, policy %q: %s", path, page.Status, policy, page.text)
+			t.Errorf("GET %s with a script: status %s, CSP %q; want no server error, no script tag and a strict CSP: %s",
+				path, page.Status, policy, page.text)
 		}
 	}
 }
@@ -479,7 +482,8 @@ func TestStrangersAndViewersCostAControlNodeLittle(t *testing.T) {
 	for _, size := range []int{600 << 10, 2 << 20} {
 		if page := b.posts("/access/change", "file", openBilling+"#"+strings.Repeat("a", size)); !strings.Contains(page.text,
 			"files of up to 512 KiB") {
-			t.Errorf("a file of %d bytes: %s: %s", size, page.Status, page.text)
+			t.Errorf("upload of %d bytes: status = %s, want a message about the 512 KiB limit: %s",
+				size, page.Status, page.text)
 		}
 	}
 
@@ -491,26 +495,26 @@ func TestStrangersAndViewersCostAControlNodeLittle(t *testing.T) {
 	probe := "kind: IdentityProvider\nname: probe\noidc: {client_id: x, issuer: https://" + inner.Addr().String() + "}\n"
 	for who, asks := range map[*admin]bool{b: false, signIn(t, mesh, west, ana): true} {
 		if page := who.posts("/access/change", "file", probe); strings.Contains(page.text, "connection refused") != asks {
-			t.Errorf("the leader is to connect there: %t: %s", asks, page.text)
+			t.Errorf("want the leader to connect to the provider = %t (for owners only), got the page: %s", asks, page.text)
 		}
 	}
 
 	r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, west.Console("/sign-in"), nil)
 	r.Host = nodetest.ConsoleHost + ":1.evil.example"
 	if page := anybody.read(anybody.browser.Client.Do(r)); page.StatusCode != http.StatusNotFound {
-		t.Errorf("a port that is none: %s at %s", page.Status, page.Request.URL)
+		t.Errorf("request with a malformed port in the Host header: %s at %s, want 404", page.Status, page.Request.URL)
 	}
 
 	for tries := 0; anybody.get("/.iapmesh/callback").StatusCode != http.StatusServiceUnavailable; tries++ {
 		if tries > 1000 {
-			t.Fatal("a stranger can make the console ask the identity provider without a limit")
+			t.Fatal("over 1000 anonymous callback requests were not rate limited, want 503")
 		}
 	}
 
 	b.posts("/sign-out")
 	recorded(t, mesh, bob, "revoke.session") // all earlier records have arrived once this one has
 	if n := len(mesh.Records(&iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin), Decision: audit.Deny})); n > 0 {
-		t.Errorf("a stranger has written %d records among the changes of administrators", n)
+		t.Errorf("anonymous requests wrote %d admin audit records, want none", n)
 	}
 }
 
@@ -520,7 +524,7 @@ func TestANameInACommandStaysOneWord(t *testing.T) {
 	for _, name := range []string{ana, "", "a b", "a;id", "$(id)", "`id`", "o'neil@example.com", "a|b@c"} {
 		out, err := exec.Command("sh", "-c", "printf '[%s]' "+ui.ShellQuote(name)).Output()
 		if err != nil || string(out) != "["+name+"]" {
-			t.Errorf("%q: the shell reads %s, %v", name, out, err)
+			t.Errorf("ShellQuote(%q): the shell printed %s (error %v), want the name as one argument", name, out, err)
 		}
 	}
 }
@@ -538,7 +542,7 @@ func TestALongAddressSurvivesTheSignIn(t *testing.T) {
 			page = a.read(a.browser.SignIn(t.Context(), at.Console(uri), "ana@example.com", mesh.Password("ana@example.com")))
 		}
 		if got := page.Request.URL.RequestURI(); page.StatusCode != want || got != uri {
-			t.Errorf("%d bytes: %s at %.50s", size, page.Status, got)
+			t.Errorf("URL of %d bytes: %s at %.50s, want status %d at the same URL", size, page.Status, got, want)
 		}
 	}
 }

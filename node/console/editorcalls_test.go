@@ -51,7 +51,7 @@ func TestEditorAgainstEveryRPCAndPage(t *testing.T) {
 		method, path, _ := strings.Cut(pattern, " ")
 		page := browser.read(browser.has(cookie).send(t.Context(), method, path+"?q=x", nil, "Sec-Fetch-Dest", "document"))
 		if page.StatusCode != http.StatusForbidden {
-			t.Errorf("%s: %s: %s", pattern, page.Status, page.text)
+			t.Errorf("%s as an editor: status = %s, want 403: %s", pattern, page.Status, page.text)
 		}
 	}
 
@@ -63,19 +63,19 @@ func TestEditorAgainstEveryRPCAndPage(t *testing.T) {
 		for _, at := range []*nodetest.Region{home, aggregator} {
 			want := "Apply DeleteResource GetConfigChange GetResources ListAdmins ListConfigChanges WatchRollout"
 			if got := strings.Join(admittedRPCs(t, nodes, at), " "); got != want {
-				t.Errorf("%s admits %s, want %s", at.Name, got, want)
+				t.Errorf("RPCs that %s admits for an editor = %s, want %s", at.Name, got, want)
 			}
 		}
 
 		// Proxies do not store administrator sessions, so they refuse the connection.
 		err := callerOf(t, nodes, proxy)(iapmeshv1.AdminService_ListAdmins_FullMethodName, new(emptypb.Empty))
 		if err == nil {
-			t.Error("a proxy answers an editor")
+			t.Error("a proxy answered an editor's ListAdmins call, want an error")
 		}
 
 		listed := must.Get(profile.Unary(t.Context(), nodes, iapmeshv1.AdminServiceClient.ListAdmins, nil))
 		if len(listed.Admins) > 0 || len(listed.Sessions) != 1 || listed.Sessions[0].Id != p.Session.ID {
-			t.Errorf("an editor lists %v", listed)
+			t.Errorf("ListAdmins as an editor = %v, want only the editor's own session", listed)
 		}
 	}
 	recorded(t, mesh, bob, "recording.denied")
@@ -90,7 +90,8 @@ func TestEditorAgainstEveryRPCAndPage(t *testing.T) {
 		_, err := iapmeshv1.NewRevocationServiceClient(public.Conn()).Revoke(t.Context(),
 			&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, Value: p.Session.ID})
 		if own := p == editor; own != (err == nil) {
-			t.Errorf("end a session (the caller's own: %v): %v", own, err)
+			t.Errorf("Revoke of a session (the caller's own: %v) returned error %v, want success only for the caller's own",
+				own, err)
 		}
 	}
 }

@@ -31,7 +31,7 @@ func TestAnExportCanBeUploadedRepeatedly(t *testing.T) {
 		page := a.posts("/access/change", "do", "apply", "again", shown.field(t, "again"),
 			"bases", shown.field(t, "bases"))
 		if page.StatusCode != want {
-			t.Fatalf("got %s, want %d: %s", page.Status, want, page.text)
+			t.Fatalf("apply: status = %s, want %d: %s", page.Status, want, page.text)
 		}
 	}
 
@@ -46,7 +46,7 @@ func TestAnExportCanBeUploadedRepeatedly(t *testing.T) {
 	quiet := func(shown answer) answer {
 		t.Helper()
 		if strings.Contains(shown.formSays(t, http.StatusOK, "Review this change").text, warning) {
-			t.Errorf("unexpected warning: %s", shown.text)
+			t.Errorf("the preview warns about reverting a revision, want no warning: %s", shown.text)
 		}
 		return shown
 	}

@@ -28,7 +28,7 @@ func TestConsoleWarnsAboutExports(t *testing.T) {
 	})
 	exporting.Start()
 
-	mesh.Eventually("the leader warns", func() bool {
+	mesh.Eventually("the leader warns about the missing audit export", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings,
 			func(w *iapmeshv1.Warning) bool { return w.Code == diag.WarnAuditExportMissing })
 	})

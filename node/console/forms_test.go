@@ -55,7 +55,7 @@ func (p answer) formSays(t *testing.T, status int, words ...string) answer {
 	t.Helper()
 	for _, w := range append(words, "") {
 		if p.StatusCode != status || !strings.Contains(p.text+p.html, w) {
-			t.Fatalf("want %d and %q, got %s: %s", status, w, p.Status, p.text)
+			t.Fatalf("want status %d and the text %q, got %s: %s", status, w, p.Status, p.text)
 		}
 	}
 	return p
@@ -97,7 +97,7 @@ func TestFormsAddApplications(t *testing.T) {
 	}
 	pasted := submit("ssh", "host_key", "-----BEGIN OPENSSH PRIVATE KEY-----\r\nTOPSECRET\r\n")
 	if strings.Contains(pasted.formSays(t, http.StatusBadRequest, `id="host_key-error"`).html, "TOPSECRET") {
-		t.Error("a pasted private key is sent back")
+		t.Error("the error page echoes the pasted private key, want it omitted")
 	}
 
 	submit("ssh").formSays(t, http.StatusOK, "- root")
@@ -109,7 +109,7 @@ func TestFormsAddApplications(t *testing.T) {
 	a.appliesPreview(web, "Finish setting up wiki", "DNS", "Certificate To do", "Upstream To do")
 	a.confirmsPreview(web).formSays(t, http.StatusSeeOther) // the second half of a double click
 	if other := a.sees("/access/route/echo/setup", "DNS Done"); strings.Contains(other.text, "covers wiki") {
-		t.Errorf("another route shows the problem of wiki: %s", other.text)
+		t.Errorf("the setup page of echo shows a problem of the route wiki: %s", other.text)
 	}
 	a.sees("/access/new?type=database", "iapmesh set secret NAME --region REGION")
 	a.sees("/access/resources/IdentityProvider/dev", "iapmesh set secret ")
@@ -170,7 +170,7 @@ func TestFormsGrantRequireRevokeDeleteAndUndo(t *testing.T) {
 	a.appliesPreview(a.submitsForm(newest))
 	a.sees(newest, "already undone")
 	if after := a.get(editor + "/download").html; after != before {
-		t.Errorf("after the undo:\n%s\nwant:\n%s", after, before)
+		t.Errorf("billing after undoing its deletion:\n%s\nwant:\n%s", after, before)
 	}
 }
 
@@ -231,7 +231,7 @@ func TestFormsDetectConcurrentChangesAndRefuseViewers(t *testing.T) {
 		stale := a.posts(path, append(fields, "version", versions[path])...).
 			formSays(t, http.StatusConflict, append(fields, "since you opened the form")...)
 		if path == editor && stale.field(t, "version") != versions[path] {
-			t.Error("resending the editor would overwrite the other change")
+			t.Error("the conflict page of the YAML editor has a new version, so resubmitting would overwrite the other change; want the old version")
 		}
 	}
 
@@ -250,7 +250,7 @@ func TestFormsWarnOfTerraformAndCI(t *testing.T) {
 	req := &iapmeshv1.ApplyRequest{Owners: map[string]string{"Route/billing": "state"}, Resources: []*iapmeshv1.Resource{
 		{Kind: "Route", Name: "billing", Spec: must.Get(resource.Parse("", []byte(openBilling)))[0].JSON},
 		{Kind: "Zone", Name: "prod", Spec: []byte(`{"kind":"Zone","name":"prod"}`), Source: "terraform"}}}
-	mesh.Eventually("Terraform applies", func() bool {
+	mesh.Eventually("the resources are applied as Terraform", func() bool {
 		return mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			_, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, req, o...)
 			return err

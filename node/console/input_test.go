@@ -67,7 +67,7 @@ func TestEveryFormKeepsItsInputAfterTheSessionExpires(t *testing.T) {
 		"private key":    {post(path, "same-origin", "-----BEGIN PRIVATE KEY-----\n"+edit, key), reload},
 	} {
 		if strings.Contains(tc.page, "my-edit") || !strings.Contains(tc.page, tc.want) {
-			t.Errorf("%s: want %q and no input: %s", name, tc.want, tc.page)
+			t.Errorf("%s: want the text %q and the input not echoed, got: %s", name, tc.want, tc.page)
 		}
 	}
 }
@@ -96,7 +96,7 @@ func TestRefusedCLISignInCanBeCancelled(t *testing.T) {
 	const state = "state=0123456789abcdef"
 	link := user.at.Console(adminsession.PathLogin + "?key=u-aaaaaaaaaaaaaaaa&port=4000&" + state)
 
-	mesh.Eventually("the refusal links to the CLI", func() bool {
+	mesh.Eventually("the refusal page links back to the CLI with access_denied", func() bool {
 		page := user.read(user.browser.SignIn(t.Context(), link, bob, mesh.Password(bob)))
 		return strings.Contains(page.html, `href="http://127.0.0.1:4000/?error=access_denied&amp;`+state)
 	})

@@ -25,7 +25,7 @@ func (a *admin) pages(path string) (all []answer) {
 		}
 		path = html.UnescapeString(link[1])
 	}
-	a.t.Fatalf("the pages do not end at %s", path)
+	a.t.Fatalf("still found a next page after 10 pages, at %s", path)
 	return nil
 }
 
@@ -59,7 +59,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 		user.Poll(west, nodetest.EchoHost, fmt.Sprintf("/near/%d", i)) // unlike Get, Poll never sends a request twice
 	}
 	user.Poll(west, nodetest.EchoHost, "/down")
-	mesh.Eventually("the other region serves", func() bool {
+	mesh.Eventually("a request is served through the other region", func() bool {
 		return user.Poll(west, nodetest.EchoHost, "/far/first") == http.StatusTeapot
 	})
 	user.Poll(west, nodetest.EchoHost, "/far/once")
@@ -67,7 +67,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 	a.sees("/audit?q=/down", "Allowed, not completed 502 in")
 	once := a.sees("/audit?q=/far/once", "1 entry for", "Allowed 418 in")
 	if strings.Count(once.text, "GET ") != 1 {
-		t.Errorf("a request that two proxies decided: %s", once.text)
+		t.Errorf("a request that two proxies decided is not shown as exactly one row: %s", once.text)
 	}
 
 	for _, path := range []string{"/audit", "/audit?q=" + bob} { // outcome records have no user, but must still be merged
@@ -75,11 +75,12 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 		text := textOf(pages)
 		for i := range requests {
 			if n := strings.Count(text, fmt.Sprintf("/near/%d near Allowed 418 in", i)); n != 1 {
-				t.Fatalf("%s has request %d in %d rows: %s", path, i, n, text)
+				t.Fatalf("%s shows request %d in %d rows, want 1: %s", path, i, n, text)
 			}
 		}
 		if len(pages) < 2 || !strings.Contains(pages[1].text, "Show the newest") || strings.Contains(text, "outcome") {
-			t.Errorf("%s has %d pages: %s", path, len(pages), text)
+			t.Errorf("%s has %d pages, want at least 2, with a link to the newest and no separate outcome rows: %s",
+				path, len(pages), text)
 		}
 	}
 
@@ -88,7 +89,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 	refused := west.SignIn(ana).Visit(west, nodetest.FinanceHost, "/").Header.Get("X-Request-Id")
 	page := a.sees("/requests/"+refused, "Closest matching policy: allow rule 1 of billing", "by password")
 	if !strings.Contains(page.html, `<span class="copy"><code>`+refused) || strings.Contains(page.html, `"s ok"`) {
-		t.Errorf("a refusal needs a copy button, and no green mark: %s", page.html)
+		t.Errorf("the page of a refused request should have a copy button and no green mark: %s", page.html)
 	}
 
 	// Nobody has opened the overview yet, so no older count is cached. A busy machine may have refused more.
@@ -119,11 +120,11 @@ func TestLongListsHavePages(t *testing.T) {
 		pages := a.pages(path)
 		for i := range 60 {
 			if n := strings.Count(textOf(pages), fmt.Sprintf("item-%02d", i)); n != 1 {
-				t.Fatalf("%s lists item %d %d times: %s", path, i, n, textOf(pages))
+				t.Fatalf("%s lists item %d %d times, want once: %s", path, i, n, textOf(pages))
 			}
 		}
 		if len(pages) != 2 || !strings.Contains(pages[1].html, `rel="prev"`) {
-			t.Errorf("%s has %d pages, or no way back", path, len(pages))
+			t.Errorf("%s has %d pages, want 2, with a link back from the second", path, len(pages))
 		}
 		a.sees(path+"&skip=9223372036854775807", "51 to 6")
 		a.sees(path+"&skip=-1", "1 to 50 of 6")
@@ -132,7 +133,7 @@ func TestLongListsHavePages(t *testing.T) {
 	for path, button := range map[string]string{"/keys/bootstrap": "Revoke this key", "/sessions": "End session",
 		"/sessions?q=nobody": "Block this user", "/nodes/eu-west-1": "Quarantine, remove"} {
 		if !regexp.MustCompile(`class="[^"]*stop"[^>]*>` + button).MatchString(a.sees(path, button).html) {
-			t.Errorf("%s: %q looks harmless", path, button)
+			t.Errorf("%s: the button %q lacks the class \"stop\" that marks destructive actions", path, button)
 		}
 	}
 }

@@ -74,7 +74,7 @@ func TestUserListSearchesAndPages(t *testing.T) {
 	// Only bob is known to get auth_time from the provider.
 	a.sees(a.changes("/sessions", "do", "unblock", "value", "dev/item-00"), "iapmesh delete revocation dev/item-00")
 	if got := a.sees(a.changes("/sessions", "do", "unblock", "value", user.Subject)); strings.Contains(got.text, "auth_time") {
-		t.Errorf("false alarm: %s", got.text)
+		t.Errorf("the page after unblocking bob warns about auth_time, want no warning: %s", got.text)
 	}
 }
 
@@ -101,10 +101,10 @@ func TestUserPageLinksAreFiltered(t *testing.T) {
 	} {
 		link := regexp.MustCompile(`href="([^"]*)">` + text).FindStringSubmatch(page.html)
 		if link == nil {
-			t.Fatalf("no link says %q: %s", text, page.text)
+			t.Fatalf("the user's page has no link labeled %q: %s", text, page.text)
 		}
 		if got := a.sees(html.UnescapeString(link[1]), want); strings.Contains(got.text, mallory) {
-			t.Errorf("%q shows another user: %s", text, got.text)
+			t.Errorf("the page linked as %q shows another user, want only bob: %s", text, got.text)
 		}
 	}
 
@@ -126,15 +126,15 @@ func TestDeviceListBlocksAndUnblocks(t *testing.T) {
 		"a renewed certificate escapes")
 	page := owner.sees(owner.changes(confirm, "do", "block", "reason", "<b>lost"), device, "Blocked", "<b>lost")
 	if !strings.Contains(page.html, `href="/audit?device=`+url.QueryEscape(device)) {
-		t.Errorf("no link to the audit log: %s", page.html)
+		t.Errorf("the device list has no link to the device's audit records: %s", page.html)
 	}
 
 	for path, do := range map[string]string{confirm: "block", "/devices": "unblock"} {
 		if got := viewer.sees(path, device, "Your role is viewer"); strings.Contains(got.html, `name="do"`) {
-			t.Errorf("%s has a button for a viewer", path)
+			t.Errorf("%s shows an action button to a viewer, want none", path)
 		}
 		if got := viewer.posts(path, "do", do, "value", device); got.StatusCode != http.StatusForbidden {
-			t.Errorf("a viewer's %s: %s", do, got.Status)
+			t.Errorf("%s as a viewer: status = %s, want 403", do, got.Status)
 		}
 	}
 

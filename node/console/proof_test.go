@@ -54,7 +54,7 @@ func TestTheProofKnowsAnAcceptedLoss(t *testing.T) {
 	a.changes("/audit/proof", "do", "check")
 	if page := a.sees("/audit/proof", "an owner accepted the loss", "the disk failed",
 		"accepted as lost: "); strings.Contains(page.text, "Not verified") {
-		t.Error(page.text)
+		t.Errorf("the proof page says \"Not verified\" after the loss was accepted: %s", page.text)
 	}
 }
 
@@ -65,7 +65,7 @@ func TestTheProofNamesAnUnknownEnd(t *testing.T) {
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	proxy := mesh.AddNode("px", "proxy")
 	a := signIn(t, mesh, mesh.In("eu-west"), ana)
-	mesh.Eventually("its log is stored", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
+	mesh.Eventually("the aggregator has stored the proxy's log", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
 
 	mesh.RevokeNode(proxy.Config().Name)
 	a.changes("/audit/proof", "do", "check")

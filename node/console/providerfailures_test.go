@@ -119,7 +119,8 @@ func TestProviderFailuresAtEverySignIn(t *testing.T) {
 
 				if tc.reason == "" {
 					if page.StatusCode != http.StatusOK || page.Request.URL.RequestURI() != at.target {
-						t.Errorf("not signed in: %s at %s: %s", page.Status, page.Request.URL.Path, page.text)
+						t.Errorf("sign-in ended with %s at %s, want 200 at the target page: %s",
+							page.Status, page.Request.URL.Path, page.text)
 					}
 					return
 				}

@@ -38,7 +38,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 
 	const arguments = `{"q":"<script>` + "\u202e" + `"}`
 	var id string
-	mesh.Eventually("the call is answered", func() bool {
+	mesh.Eventually("the application answers the MCP call", func() bool {
 		resp, err := owner.browser.Client.Post(west.URL(nodetest.EchoHost, "/tools"), "application/json",
 			strings.NewReader(`{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"find","arguments":`+
 				arguments+`}}`))
@@ -53,21 +53,23 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	owner.sees(path, "Show the recording")
 	if page := owner.sees(path+"/recording", `{"q":"<script>\u202e"}`); strings.Contains(page.text, "missing") ||
 		!strings.Contains(page.html, "&lt;script&gt;") {
-		t.Errorf("the transcript: %s", page.html)
+		t.Errorf("the transcript is incomplete or does not escape the arguments: %s", page.html)
 	}
 	if file := owner.get(path + "/recording.cast"); !strings.HasPrefix(file.html, `{"version":2,`) ||
 		!strings.Contains(file.html, `<script>\u202e`) ||
 		file.Header.Get("Content-Disposition") != `attachment; filename="recording-`+id[:audit.ShortID]+`.cast"` {
-		t.Errorf("the file: %v %s", file.Header, file.html)
+		t.Errorf("want a version 2 .cast attachment that contains the arguments, got headers %v and body %s",
+			file.Header, file.html)
 	}
 
 	if events := mesh.Records(&iapmeshv1.QueryRequest{Kind: "event", RequestId: id}); len(events) != 1 ||
 		!strings.HasPrefix(events[0].Id, edge.NodeID()) {
-		t.Errorf("only the node that connects to the application writes events: %v", events)
+		t.Errorf("event records = %v, want one, written by the node that connects to the application", events)
 	}
 	for _, r := range mesh.Records(&iapmeshv1.QueryRequest{RequestId: id}) {
 		if strings.Contains(string(r.Record), "sha256") {
-			t.Errorf("a viewer can test a guess of the arguments by %s", r.Record)
+			t.Errorf("a record that viewers can read contains a hash, which would let them test guesses of the arguments: %s",
+				r.Record)
 		}
 	}
 
@@ -77,7 +79,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 			id[:audit.ShortID],
 			"iapmesh get recordings --route tools --server ECHO")
 		if !strings.Contains(list.html, link) || strings.Contains(list.text, "script") {
-			t.Errorf("the list has content, or lacks the link %s: %s", link, list.html)
+			t.Errorf("the list of recordings shows recorded content or lacks the link %s: %s", link, list.html)
 		}
 	}
 
@@ -90,21 +92,21 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		"last=2020-01-01", "first=2999-01-01"} {
 		page := viewer.sees("/recordings?"+other, "No matching recordings")
 		if strings.Contains(page.text, "full email address") != strings.HasPrefix(other, "user=") {
-			t.Errorf("the advice for %s: %s", other, page.text)
+			t.Errorf("search %s: want the hint about the full email address only for user searches, got: %s", other, page.text)
 		}
 	}
 	viewer.sees("/recordings?first=2020-01-02&zone=Asia/Tokyo", "--since 2020-01-02T00:00:00+09:00")
 	viewer.sees("/recordings?first=2020-01-02&last=2020-01-01", "The search did not run", "before the first day")
 
 	if page := owner.get("/requests/not-a-request/recording"); !strings.Contains(page.text, "is not a request id") {
-		t.Errorf("a text that is no id gets %s: %s", page.Status, page.text)
+		t.Errorf("a malformed request ID gets %s, want the text \"is not a request id\": %s", page.Status, page.text)
 	}
 	if page := viewer.sees(path, "owners can read it"); strings.Contains(page.text, "Show the recording") {
-		t.Errorf("a viewer gets a link: %s", page.text)
+		t.Errorf("a viewer is offered a link to the recording, want none: %s", page.text)
 	}
 	for _, page := range []answer{viewer.get(path + "/recording"), viewer.get(path + "/recording.cast")} {
 		if page.StatusCode != http.StatusForbidden || !strings.Contains(page.text, "requires the role owner") {
-			t.Errorf("a viewer gets %s: %s", page.Status, page.text)
+			t.Errorf("recording as a viewer: status = %s, want 403 requiring the role owner: %s", page.Status, page.text)
 		}
 	}
 
@@ -124,11 +126,11 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 			_, err = stream.Recv()
 		}
 		if status.Code(err) != c.want {
-			t.Errorf("%s asks the aggregator: %v", name, err)
+			t.Errorf("ReadRecording at the aggregator as %s: got error %v, want code %v", name, err, c.want)
 		}
 	}
 
-	mesh.Eventually("the readings at the console and at the aggregator are recorded", func() bool {
+	mesh.Eventually("the reads through the console and through the aggregator are both recorded", func() bool {
 		read := map[string]string{}
 		for _, found := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "admin"}) {
 			if r, _ := audit.Decode(found.Record); r.Detail["action"] == "recording.read" {
@@ -147,11 +149,11 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	for _, asked := range []string{id, id[:audit.ShortID]} {
 		for _, req := range []*iapmeshv1.QueryRequest{{Kind: "admin", Text: asked},
 			{Kind: "admin", RequestId: asked}} {
-			mesh.Eventually("the id finds all readings", func() bool { return len(mesh.Records(req)) == 103 })
+			mesh.Eventually("a search for the request ID finds all 103 records of reads", func() bool { return len(mesh.Records(req)) == 103 })
 		}
 		viewer.sees("/requests/"+asked, "owners can read it")
 		if page := viewer.sees("/audit?q=" + asked); !strings.Contains(page.html, path+`">Requested recording `) {
-			t.Errorf("no reading links to the request: %s", page.html)
+			t.Errorf("no audit row about a read links to the request: %s", page.html)
 		}
 	}
 	aControlNodeRecordsEachReading(t, viewer, edge)
@@ -197,7 +199,7 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	}
 
 	var r audit.Record
-	mesh.Eventually("the reading is recorded", func() bool {
+	mesh.Eventually("the read of the recording is in the audit log", func() bool {
 		all := slices.Concat(west.Records(&iapmeshv1.QueryRequest{Kind: "admin"}),
 			store.Records(&iapmeshv1.QueryRequest{Kind: "admin"}))
 		return slices.ContainsFunc(all, func(found *iapmeshv1.QueryResponse) bool {
@@ -207,14 +209,16 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	})
 	owner, isAdmin := strings.CutPrefix(r.Actor.Subject, "admin/")
 	if !isAdmin || r.Node != west.NodeID() || r.Detail["aggregator"] != id {
-		t.Errorf("the record: %+v", r)
+		t.Errorf("record of the read = %+v, want it written by the control node, naming the administrator and the aggregator",
+			r)
 	}
 
 	for name, from := range map[string]*nodetest.Region{owner: edge, "nobody": store} {
 		_, err := iapmeshv1.NewReadingServiceClient(dial(t, steal(t, from), west, peer.ProtoMesh)).RecordReading(
 			t.Context(), &iapmeshv1.RecordReadingRequest{Admin: name, RequestId: "0123456789"})
 		if status.Code(err) != codes.PermissionDenied {
-			t.Errorf("%s says that %s reads: %v", from.Name, name, err)
+			t.Errorf("RecordReading from node %s for administrator %s: got error %v, want PermissionDenied",
+				from.Name, name, err)
 		}
 	}
 
@@ -229,11 +233,11 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	viewer.sees("/recordings", "ggregator store-1")
 	store.Start()
 	store.AwaitReady()
-	mesh.Eventually("the aggregator is back", func() bool { return read(nodetest.Patience) == nil })
+	mesh.Eventually("the restarted aggregator serves recordings again", func() bool { return read(nodetest.Patience) == nil })
 
 	west.Stop()
 	if read(500*time.Millisecond) == nil {
-		t.Error("the aggregator answers although no control node has recorded the reading")
+		t.Error("the aggregator served a recording although no control node could record the read, want an error")
 	}
 }
 

@@ -61,7 +61,7 @@ func TestEveryRefusedRPCIsRecordedOnce(t *testing.T) {
 		var want, got []string
 		for _, method := range methods {
 			if err := fault.FromStatus(call(method, new(emptypb.Empty))); !fault.Is(err, fault.Denied) {
-				t.Fatalf("%s at %s: %v", method, at.Name, err)
+				t.Fatalf("%s at %s as a viewer: got error %v, want Denied", method, at.Name, err)
 			}
 			want = append(want, strings.TrimPrefix(method, "/iapmesh.v1."))
 		}
@@ -74,14 +74,15 @@ func TestEveryRefusedRPCIsRecordedOnce(t *testing.T) {
 			got = append(got, r.Detail["call"])
 			if r.Kind != audit.KindAdmin || r.Detail["action"] != "call.denied" || r.SourceIP != clientIP ||
 				r.Actor.SessionID != viewer.Session.ID || r.Reason == "" {
-				t.Errorf("recorded as %+v", r)
+				t.Errorf("refusal record = %+v, want an admin record with action call.denied, the client's address, the viewer's session and a reason",
+					r)
 			}
 		}
 
 		slices.Sort(got)
 		slices.Sort(want)
 		if !slices.Equal(got, want) {
-			t.Errorf("%s has recorded %q, want %q", at.Name, got, want)
+			t.Errorf("refused calls recorded by %s = %q, want %q", at.Name, got, want)
 		}
 	}
 }
@@ -109,7 +110,7 @@ func TestConsoleRecordsRefusalsAndSources(t *testing.T) {
 	viewer.posts("/access/change", "file", openBilling)
 
 	if page := viewer.posts("/keys/spare", "do", "suspend"); page.StatusCode != http.StatusForbidden {
-		t.Fatalf("a viewer suspends a key: %s", page.Status)
+		t.Fatalf("suspending a key as a viewer: status = %s, want 403", page.Status)
 	}
 	got := scenario.RefusalsUntil(t, mesh, bob, scenario.IsCall("KeyService/SuspendKey"))
 	if len(got) != 1 || got[0].SourceIP != clientIP || got[0].Detail["target"] == "" {

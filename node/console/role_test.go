@@ -37,7 +37,8 @@ func TestARoleMatchesInAnyLetterCaseIfTheProvidersGroupsDo(t *testing.T) {
 		}
 
 		if _, err := session.Verify(view, token, time.Now()); (err == nil) != want {
-			t.Errorf("%s ignores letter case: %v", provider, err)
+			t.Errorf("with case-insensitive groups for provider %s: Verify returned error %v, want success = %v",
+				provider, err, want)
 		}
 	}
 }

@@ -63,7 +63,7 @@ func TestTheNavigationHasEveryList(t *testing.T) {
 	}
 
 	if len(linked) > 0 {
-		t.Errorf("these are no pages: %v", linked)
+		t.Errorf("the navigation links to paths that are not pages: %v", linked)
 	}
 }
 

@@ -109,17 +109,17 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 	} {
 		thief := stranger(t, mesh, west).has(token)
 		if thief.isSignedIn() || thief.posts("/keys/spare", "do", "suspend").StatusCode != http.StatusForbidden {
-			t.Errorf("%s: it opens the console", name)
+			t.Errorf("%s: the console accepts the token, want it rejected", name)
 		}
 		// Even if a console accepted the token, the leader must reject it.
 		if err := suspends(t, control, west, peer.ProtoConsole, token); status.Code(err) != codes.Unauthenticated {
-			t.Errorf("%s: the leader answers %v", name, err)
+			t.Errorf("%s: SuspendKey at the leader returned error %v, want Unauthenticated", name, err)
 		}
 	}
 
 	for _, protocol := range []string{peer.ProtoConsole, peer.ProtoAdmin, peer.ProtoMesh} {
 		if suspends(t, proxy, west, protocol, owner.token()) == nil {
-			t.Errorf("%s: the leader takes a call of a proxy that has an owner's session", protocol)
+			t.Errorf("protocol %s: the leader accepted a proxy's call with an owner's session, want an error", protocol)
 		}
 	}
 	owner.sees("/keys/spare", "spare active")
@@ -127,13 +127,13 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 	_, err := iapmeshv1.NewUsageServiceClient(dial(t, proxy, west, peer.ProtoAudit)).ListLastOpened(t.Context(),
 		&iapmeshv1.ListLastOpenedRequest{Route: "echo"})
 	if status.Code(err) != codes.PermissionDenied {
-		t.Errorf("a proxy asks who has opened a route: %v", err)
+		t.Errorf("ListLastOpened from a proxy: got error %v, want PermissionDenied", err)
 	}
 
 	// The same forgery succeeds with a control node's key, which shows that the others failed because of their
 	// keys.
 	if err := suspends(t, control, west, peer.ProtoConsole, forge(t, control.NodeID, control.NodeKey())); err != nil {
-		t.Errorf("a control node's session: %v", err)
+		t.Errorf("SuspendKey with a session signed by a control node's key: got error %v, want nil", err)
 	}
 }
 
@@ -156,7 +156,7 @@ func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
 	}
 
 	if err := invent(strings.Repeat("a", 400<<10)); status.Code(err) != codes.InvalidArgument {
-		t.Errorf("a sign-in that would make lists too large: %v", err)
+		t.Errorf("KeepSignIn with a 400 KiB email address: got error %v, want InvalidArgument", err)
 	}
 	if err := invent(mallory); err != nil {
 		t.Fatal(err)
@@ -195,12 +195,13 @@ func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
 		owner := stranger(t, mesh, west)
 		landed := owner.read(owner.browser.SignIn(t.Context(), ask.String(), ana, mesh.Password(ana))).Request.URL
 		if landed.Query().Get("code") == "" {
-			t.Fatalf("the owner's browser is at %s", landed)
+			t.Fatalf("the owner's browser ended at %s, want a URL with a code", landed)
 		}
 
 		thief.get("/.iapmesh/callback?" + landed.RawQuery)
 		if got := thief.isSignedIn(); got != works || owner.isSignedIn() {
-			t.Errorf("a code for %s: the thief is signed in: %t, the owner: %t", redirect, got, owner.isSignedIn())
+			t.Errorf("code sent to %s: thief signed in = %t, owner signed in = %t; want %v and false",
+				redirect, got, owner.isSignedIn(), works)
 		}
 	}
 }
@@ -213,12 +214,12 @@ func TestTheSessionsOfAControlNodeEndWhenItIsRevoked(t *testing.T) {
 	a := stranger(t, mesh, mesh.In("eu-west"))
 	mesh.WithFollower(func(lost *nodetest.Region) error {
 		if !a.has(signIn(t, mesh, lost, ana).token()).isSignedIn() {
-			t.Fatal("its session did not work before")
+			t.Fatal("the follower's session is rejected before the revocation, want it accepted")
 		}
 		return mesh.TryRevokeNode(lost.Config().Name)
 	})
 	if a.isSignedIn() {
-		t.Error("its session still works")
+		t.Error("the revoked control node's session still works, want it rejected")
 	}
 }
 
@@ -249,7 +250,7 @@ func FuzzSession(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, token string) {
 		if s, err := session.Verify(view, token, time.Now()); err == nil && s.ID != "FORGED" {
-			t.Errorf("%q is a session: %+v", token, s)
+			t.Errorf("Verify accepted %q as the session %+v, want an error", token, s)
 		}
 	})
 }
@@ -264,7 +265,7 @@ func FuzzOwnPath(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		path := web.LocalPath(text)
 		if path[0] != '/' || len(path) > 1 && strings.ContainsAny(path[1:2], `/\`) || strings.ContainsAny(path, "\t\r\n") {
-			t.Errorf("%q leads to %q", text, path)
+			t.Errorf("LocalPath(%q) = %q, want a path that cannot lead to another host", text, path)
 		}
 	})
 }

@@ -57,15 +57,15 @@ func TestUserPageHasBlockButton(t *testing.T) {
 
 	page := owner.sees(path, bob+" can access")
 	if !strings.Contains(page.html, "<h1>"+bob+"</h1>") || !strings.Contains(page.html, button) {
-		t.Errorf("an owner's page lacks the plain heading or the button: %s", page.text)
+		t.Errorf("the user page, as an owner, lacks the plain heading or the \"Block user\" button: %s", page.text)
 	}
 	if page := signIn(t, mesh, west, bob).sees(path, bob+" can access"); strings.Contains(page.html, button) {
-		t.Error("a viewer is offered the button")
+		t.Error("a viewer is offered the \"Block user\" button, want it hidden")
 	}
 
 	owner.changes("/sessions/block?user="+bob, "do", user.Subject)
 	if page := owner.sees(path, bob+" blocked"); strings.Contains(page.html, button) {
-		t.Error("a blocked user can be blocked again")
+		t.Error("the page of a blocked user still has the \"Block user\" button, want it hidden")
 	}
 }
 
@@ -82,23 +82,23 @@ func TestBlockedUserPageHasUnblockButton(t *testing.T) {
 	owner.sees(confirm, mallory+" is not blocked")
 	owner.changes("/sessions/block?user="+mallory, "do", user.Subject, "reason", "left")
 	if page := owner.sees(path, "Unblock user…"); !strings.Contains(page.html, `href="`+confirm+`"`) {
-		t.Errorf("the button does not lead to %s: %s", confirm, page.html)
+		t.Errorf("the \"Unblock user\" button does not link to %s: %s", confirm, page.html)
 	}
 
 	for _, path := range []string{path, confirm} {
 		page := viewer.sees(path, "Only operators can unblock users")
 		if strings.Contains(page.text, "Unblock user…") || strings.Contains(page.html, `name="do"`) {
-			t.Errorf("%s has a button for a viewer", path)
+			t.Errorf("%s shows an unblock button to a viewer, want none", path)
 		}
 	}
 
 	page := owner.sees(confirm, "Unblock "+mallory+"?", "Reason: “left”", "before the block stay ended")
 	if !strings.Contains(page.html, `action="/sessions"`) || strings.Contains(page.html, `name="reason"`) {
-		t.Fatalf("the form has the wrong target, or asks for a reason that is not recorded: %s", page.html)
+		t.Fatalf("the unblock form should post to /sessions and not ask for a reason, which is not recorded: %s", page.html)
 	}
 	form := []string{"do", page.field(t, "do"), "value", page.field(t, "value")}
 	if page := viewer.posts("/sessions", form...); page.StatusCode != http.StatusForbidden {
-		t.Errorf("a viewer's form: %s: %s", page.Status, page.text)
+		t.Errorf("unblock as a viewer: status = %s, want 403: %s", page.Status, page.text)
 	}
 
 	owner.changes("/sessions", form...)

@@ -36,7 +36,8 @@ func TestConcurrentSignInsInOneBrowser(t *testing.T) {
 
 		for _, tab := range []int{1, 2, 0} {
 			if got := b.get(callbacks[tab]); got.Header.Get("Location") != pages[tab] || !b.isSignedIn() {
-				t.Errorf("%s: status %d, redirect to %q", pages[tab], got.StatusCode, got.Header.Get("Location"))
+				t.Errorf("callback for the tab of %s: status %d, redirect to %q; want to be signed in and redirected to that page",
+					pages[tab], got.StatusCode, got.Header.Get("Location"))
 			}
 		}
 		if left := b.browser.Client.Jar.Cookies(origin); len(left) != 1 {
@@ -50,14 +51,14 @@ func TestConcurrentSignInsInOneBrowser(t *testing.T) {
 		for i := range 100 {
 			got := b.get(fmt.Sprintf("/access/route/%0400d", i))
 			if got.StatusCode != http.StatusFound {
-				t.Fatalf("sign-in %d: status %d", i, got.StatusCode)
+				t.Fatalf("sign-in attempt %d: status = %d, want 302", i, got.StatusCode)
 			}
 			provider = got.Header.Get("Location")
 		}
 
 		b.get(callback(t, provider))
 		if !b.isSignedIn() {
-			t.Error("the newest sign-in failed")
+			t.Error("the newest sign-in failed after 99 abandoned ones, want it to succeed")
 		}
 	})
 
@@ -66,14 +67,14 @@ func TestConcurrentSignInsInOneBrowser(t *testing.T) {
 		provider := first.get("/").Header.Get("Location")
 		cookie, ok := first.browser.Cookie(origin.String(), "__Host-iapmesh_console_attempt")
 		if !ok {
-			t.Fatal("the cookie is missing")
+			t.Fatal("the console did not set the cookie __Host-iapmesh_console_attempt, which older nodes read")
 		}
 
 		cookie.Path, cookie.Secure = "/", true
 		second.browser.Client.Jar.SetCookies(origin, []*http.Cookie{cookie})
 		second.get(callback(t, provider))
 		if !second.isSignedIn() {
-			t.Error("the sign-in failed")
+			t.Error("sign-in with only the older nodes' cookie failed, want it to succeed")
 		}
 	})
 }

@@ -24,12 +24,12 @@ func TestDurationsInSentences(t *testing.T) {
 		"99999999999h0m0s":        "99999999999h0m0s",
 	} {
 		if got := webtest.NewRequest("/", nil, nil).Humanize(text); got != want {
-			t.Errorf("%q becomes %q, want %q", text, got, want)
+			t.Errorf("Humanize(%q) = %q, want %q", text, got, want)
 		}
 	}
 
 	if got := ui.Sentence("max 1h0m5s: must be 10m0s to 1h0m0s"); got != "Max 1h5s: must be 10m to 1h." {
-		t.Errorf("an error reads %q", got)
+		t.Errorf("Sentence = %q, want \"Max 1h5s: must be 10m to 1h.\"", got)
 	}
 }
 
@@ -44,12 +44,12 @@ func TestCompactDurationsKeepTheResource(t *testing.T) {
 	got := configedit.Readable("Route", docs[0].JSON)
 	for _, want := range []string{`"timeout":"1h30m"`, `"mfa":"1h"`, `{"timeout":"2h0m0s"}`} {
 		if !strings.Contains(string(got), want) {
-			t.Errorf("%s lacks %s", got, want)
+			t.Errorf("Readable = %s, want it to contain %s", got, want)
 		}
 	}
 
 	if again, err := resource.Parse("f", got); err != nil || again[0].Hash != docs[0].Hash {
-		t.Errorf("%s is another resource: %v", got, err)
+		t.Errorf("parsing the readable form %s gave error %v or a different hash, want the same resource", got, err)
 	}
 }
 
@@ -68,9 +68,9 @@ func TestRulesAreListedWithTheirConditions(t *testing.T) {
 	}
 
 	if got := policyview.RulesCell(terms[:1]).Rules[0].Who; got != "Nobody" {
-		t.Errorf("a route without an allow rule is for %q", got)
+		t.Errorf("first row for a route without an allow rule = %q, want \"Nobody\"", got)
 	}
 	if got := policyview.RulesCell(make([]policy.Term, 8)).Small; got != "and 2 more rules" {
-		t.Errorf("a long list ends with %q", got)
+		t.Errorf("note below a list of 8 rules = %q, want \"and 2 more rules\"", got)
 	}
 }

@@ -39,7 +39,7 @@ func TestPagesShowWhatAKeyDemandsAndWhoHasVouched(t *testing.T) {
 		page := a.get(path).text
 		for _, text := range texts {
 			if !strings.Contains(page, text) {
-				t.Errorf("%s lacks %q:\n%s", path, text, page)
+				t.Errorf("page %s lacks %q:\n%s", path, text, page)
 			}
 		}
 	}

@@ -65,7 +65,7 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
 	const errorsLink = "/audit?from=1h&region=eu-west&route=far&answer=errors"
 	page := viewer.sees("/access/route/far?region=eu-west", "Errors in the audit log")
 	if !strings.Contains(page.html, strings.ReplaceAll(errorsLink, "&", "&amp;")) {
-		t.Errorf("no link to %s", errorsLink)
+		t.Errorf("the route page has no link to %s", errorsLink)
 	}
 	page = viewer.sees(errorsLink, "Failed 507 in", "--region eu-west --errors")
 	if strings.Contains(page.text, " 200 in") || strings.Contains(page.text, "edge-1 edge") {
@@ -88,7 +88,7 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
 	edge.Stop()
 	page = viewer.sees("/access/route/far?region=edge", "No traffic data from edge-1", "Requests no data")
 	if !strings.Contains(page.html, `class="gap" x="0.00%" width="100.00%"`) {
-		t.Errorf("a stopped proxy leaves no gap: %s", page.html)
+		t.Errorf("the traffic chart shows no gap for the stopped proxy: %s", page.html)
 	}
 }
 

@@ -45,7 +45,7 @@ func (w *world) absentSites(names ...string) (sites []*joiner) {
 	}
 
 	w.pass(aDay, sites...)
-	w.eventually("they are absent", func() bool {
+	w.eventually("the private proxies have expired", func() bool {
 		return !slices.ContainsFunc(sites, func(j *joiner) bool { return w.node(j).State != keyring.NodeExpired })
 	})
 	return sites
@@ -66,7 +66,7 @@ func TestALongAbsenceNeedsItsFeatureOnAllNodes(t *testing.T) {
 	w.runs(old, feature.All().Names())
 	w.issue(forHolidays)
 	if !slices.Contains(w.view().FeaturesInUse(), feature.LongAbsence) {
-		t.Errorf("in use: %v", w.view().FeaturesInUse())
+		t.Errorf("features in use = %v, want LongAbsence among them", w.view().FeaturesInUse())
 	}
 }
 
@@ -113,12 +113,13 @@ func TestWhoReturnsAfter90Days(t *testing.T) {
 		w.settled()
 		if now := w.view().Keyring.Node(before.ID); before.State != tc.state || (err == nil) != tc.returns ||
 			now.Trusted() != tc.returns || now.LeftByRule() {
-			t.Errorf("%s was %s, and is %s: %v", before.Name, before.State, now.State, err)
+			t.Errorf("node %s was %s and is %s after Renew returned error %v; want it to have been %v and to return = %v",
+				before.Name, before.State, now.State, err, tc.state, tc.returns)
 		}
 	}
 
 	w.awaitWarningOfKind(returned, "expired returned after more than seven days")
-	w.eventually("the record", func() bool {
+	w.eventually("the audit log records the late return", func() bool {
 		return slices.ContainsFunc(w.auditLog.with(audit.KindAdmin, "reason", keyring.ReasonReturnedLate),
 			func(r *audit.Record) bool { return r.Detail["name"] == "expired" && r.Detail["away"] == "2160h0m0s" })
 	})
@@ -155,10 +156,10 @@ func TestAnAbsenceIsCountedDownAcrossLeaders(t *testing.T) {
 	w.stay("before the new leader has listened for an hour", site)
 
 	w.pass(time.Second, site)
-	w.eventually("it leaves", func() bool { return w.node(site).State == keyring.NodeLeft })
+	w.eventually("the absent proxy has left the mesh", func() bool { return w.node(site).State == keyring.NodeLeft })
 	wantKind(t, "a return", second(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)), fault.Denied, "left")
 	if w.node(site).LeftByRule() {
-		t.Error("it would join anew by itself")
+		t.Error("the proxy is marked as LeftByRule and would rejoin automatically, want it not to")
 	}
 }
 
@@ -172,18 +173,18 @@ func TestNothingWaitsForAnAbsentNode(t *testing.T) {
 	at := w.view().Revision
 	w.allNodesReport(site)
 	if r := w.Rollout(at); !r.AllNodes || r.InForce != 1 {
-		t.Errorf("--wait: %v", r)
+		t.Errorf("rollout = %v, want it complete and in force on 1 node, without the absent proxy", r)
 	}
 
-	w.eventually("its session key stops", func() bool { return w.view().Keyring.ActiveSessionKey(site.id()) == nil })
-	w.eventually("and is deleted", func() bool {
+	w.eventually("the absent proxy has no active session key", func() bool { return w.view().Keyring.ActiveSessionKey(site.id()) == nil })
+	w.eventually("the absent proxy's session keys are deleted", func() bool {
 		w.pass(3*time.Hour, site)
 		return len(w.view().Keyring.SigningKeysOf(site.id())) == 0
 	})
 	w.stay("meanwhile", site)
 
 	must.Do(t, second(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)))
-	w.eventually("it is quarantined for the feature that it lacks", func() bool {
+	w.eventually("the returned proxy is quarantined for lacking a feature", func() bool {
 		w.clock.advance(time.Second)
 		w.allNodesReport()
 		return w.node(site).State == keyring.NodeQuarantined
@@ -201,7 +202,7 @@ func TestReportsDoNotProlongAnAbsence(t *testing.T) {
 	w.pass(time.Minute)
 	w.settled()
 	if n := w.node(site); n.State != keyring.NodeLeft {
-		t.Errorf("it is %s", n.State)
+		t.Errorf("node state = %s, want left", n.State)
 	}
 }
 
@@ -217,7 +218,7 @@ func TestNeitherAReleaseNorARestoreEndsAnAbsence(t *testing.T) {
 		t.Helper()
 		w.settled()
 		if a, b := w.node(off).State, w.node(back).State; a != ofOff || b != ofBack {
-			t.Fatalf("%s, they are %s and %s", when, a, b)
+			t.Fatalf("%s: node states = %s and %s, want %v and %v", when, a, b, ofOff, ofBack)
 		}
 	}
 
@@ -225,10 +226,10 @@ func TestNeitherAReleaseNorARestoreEndsAnAbsence(t *testing.T) {
 	must.Do(t, renew(back))
 	for _, j := range sites {
 		must.Do(t, second(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: j.id()})))
-		w.eventually("the release", func() bool {
+		w.eventually("the node is released from quarantine", func() bool {
 			resp, err := w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: j.id()})
 			if j == off && resp.GetNode().GetState() == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
-				t.Error("it is active, and a new leader would leave it so for a day")
+				t.Error("the absent node is active after its release, want expired; a new leader would leave it active for a day")
 			}
 			return err == nil
 		})

@@ -69,7 +69,7 @@ func (w *world) pendingRecords() []store.Entry {
 
 func (w *world) awaitRecords() {
 	w.t.Helper()
-	w.eventually("that no record is pending", func() bool { return len(w.pendingRecords()) == 0 })
+	w.eventually("no audit record is pending", func() bool { return len(w.pendingRecords()) == 0 })
 }
 
 // hasPendingRecord reports whether a transaction stores a pending audit record that contains text.
@@ -130,7 +130,7 @@ func TestAChangeAndItsRecordExistTogetherWheneverTheLeaderEnds(t *testing.T) {
 		})
 		log.full.Store(false)
 		if err := w.setSecret(name, []byte("x")); !errors.Is(err, store.ErrInDoubt) {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("SetSecret(%s): got error %v, want ErrInDoubt", name, err)
 		}
 	}
 
@@ -143,7 +143,8 @@ func TestAChangeAndItsRecordExistTogetherWheneverTheLeaderEnds(t *testing.T) {
 	for name, want := range map[string]int{"lost": 0, "kept": 1} {
 		stored := w.view().Keyring.Secrets["proxies/user-"+name] != nil
 		if got := len(log.with(audit.KindAdmin, "name", name)); got != want || stored != (want == 1) {
-			t.Errorf("%s: %d records, want %d; stored: %t", name, got, want, stored)
+			t.Errorf("secret %s: %d audit records, want %d; stored = %t, want it stored only if it has a record",
+				name, got, want, stored)
 		}
 	}
 }
@@ -162,7 +163,7 @@ func TestALeaderWritesARecordOnceAlsoIfItCannotDeleteIt(t *testing.T) {
 	must.Do(t, revokeUser(w, "eve"))
 	w.awaitRecords()
 	if got := w.auditLog.with(audit.KindRevocation, "action", "revoke.user"); len(got) != 1 {
-		t.Errorf("%d records, want 1", len(got))
+		t.Errorf("audit records of the revocation = %d, want 1", len(got))
 	}
 }
 
@@ -180,7 +181,7 @@ func TestAnApplyIsRecordedBeforeProvidersAreAsked(t *testing.T) {
 	must.Do(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "{kind: Temp")[0]+
 		"{kind: Route, name: a, hosts: [a.example.com], upstreams: [{url: 'http://127.0.0.1:1'}]}"))))
 	if records != 1 {
-		t.Errorf("%d records while the provider was asked, want 1", records)
+		t.Errorf("apply records at the time of the provider check = %d, want 1", records)
 	}
 }
 
@@ -203,18 +204,18 @@ func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
 	at, err := w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "okta/eve", false)
 	must.Do(t, err)
 	if now := w.view().FeaturesInUse(); !slices.Equal(now, features) {
-		t.Errorf("a revocation has switched on %v", now)
+		t.Errorf("features in use after a revocation = %v, want them unchanged: %v", now, features)
 	}
-	w.eventually("a warning", func() bool { return warns("records are still queued") })
+	w.eventually("the status warns that records are still queued", func() bool { return warns("records are still queued") })
 
 	w.clock.advance(time.Hour)
 	log.full.Store(false)
 	w.awaitRecords()
 	got := log.with(audit.KindRevocation, "action", "revoke.user")
 	if len(got) != 1 || !got[0].Time.Equal(when) || got[0].Detail["revision"] != at.String() || got[0].Detail["of"] == "" {
-		t.Errorf("records: %+v, want one of %s at %s, marked as late", got, when, at)
+		t.Errorf("audit records = %+v, want one with time %s and revision %s, marked as late", got, when, at)
 	}
-	w.eventually("no warning", func() bool { return !warns("spool") })
+	w.eventually("the status no longer warns about the spool", func() bool { return !warns("spool") })
 }
 
 func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
@@ -236,7 +237,7 @@ func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 			const times = 1100
 			w.floodPending(times, audit.Record{Kind: audit.KindRevocation, Time: w.clock.now(),
 				Actor: audit.Actor{Subject: by}, Detail: map[string]string{"action": repeated}})
-			w.eventually("a bounded state", func() bool { return len(w.pendingRecords()) <= 1000 })
+			w.eventually("at most 1000 records are pending", func() bool { return len(w.pendingRecords()) <= 1000 })
 
 			log.full.Store(false)
 			w.awaitRecords()
@@ -246,12 +247,13 @@ func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 			}
 			written := len(log.with(audit.KindRevocation, "action", repeated))
 			if counted == 0 || counted+written < times {
-				t.Errorf("%d are written and %d counted, want %d in all", written, counted, times)
+				t.Errorf("%d records were written and %d counted in gaps, want a gap and at least %d in total",
+					written, counted, times)
 			}
 
 			if len(log.with(audit.KindRevocation, "action", "revoke.user")) != 1 ||
 				len(log.with(audit.KindAdmin, "action", "admin.recover")) != 1 {
-				t.Error("the flood has pushed out what happened once")
+				t.Error("the flood evicted the revoke.user or admin.recover record, want both written once")
 			}
 		})
 	}
@@ -282,7 +284,7 @@ func TestWhatCannotBeKeptIsAGap(t *testing.T) {
 	log.full.Store(true)
 	w.Note(t.Context(), action.Transfer, "admin/ana", nil)
 	if gaps := len(log.with(audit.KindGap, "action", "")); gaps != 1 || log.gaps.Load() != 1 {
-		t.Errorf("%d gaps for a damaged record and %d for a note, want one each", gaps, log.gaps.Load())
+		t.Errorf("got %d gaps for the damaged record and %d for the rejected note, want one each", gaps, log.gaps.Load())
 	}
 }
 
@@ -297,7 +299,7 @@ func TestARecordFitsBesideTheLargestChange(t *testing.T) {
 	must.Do(t, err)
 
 	if got := w.auditLog.with(audit.KindAdmin, "action", "apply"); len(got) != 1 || len(got[0].Detail["changes"]) != 60<<10 {
-		t.Errorf("%d records, want one that is whole", len(got))
+		t.Errorf("got %d apply records, want one with its details untruncated", len(got))
 	}
 }
 
@@ -327,7 +329,8 @@ func TestOnlyADeletionThatLetsNobodyInWorksWithoutRoom(t *testing.T) {
 		{resource.Ref{Kind: "Route", Name: "alone"}, true},
 	} {
 		if _, err := w.Delete(t.Context(), "admin/ana", tc.ref); (err == nil) != tc.works || err != nil && !errors.Is(err, errFull) {
-			t.Errorf("delete %s: %v, want that it works: %t", tc.ref, err, tc.works)
+			t.Errorf("Delete(%s) with a full audit log: got error %v, want success = %t (otherwise errFull)",
+				tc.ref, err, tc.works)
 		}
 	}
 }
@@ -359,7 +362,8 @@ func TestStricterRulesOfARouteNeedNoRoom(t *testing.T) {
 	} {
 		_, err := w.Apply(t.Context(), "admin/ana", apply(t, route+tc.rules))
 		if (err == nil) != tc.works || err != nil && !errors.Is(err, errFull) {
-			t.Errorf("%s: %v, want that it works: %t", tc.name, err, tc.works)
+			t.Errorf("%s: Apply with a full audit log returned error %v, want success = %t (otherwise errFull)",
+				tc.name, err, tc.works)
 		}
 	}
 }
@@ -379,7 +383,7 @@ func TestACertificateIsStoredWithItsRecordAlsoWithoutRoom(t *testing.T) {
 	log.full.Store(false)
 	w.awaitRecords()
 	if got := log.with(audit.KindRotation, "action", "certificate.obtain"); len(got) != 1 || got[0].Detail["host"] != "*.example.com" {
-		t.Errorf("records: %+v, want one for *.example.com", got)
+		t.Errorf("certificate.obtain records = %+v, want one for *.example.com", got)
 	}
 }
 
@@ -401,7 +405,7 @@ func TestAnActionOfSeveralCommitsHasOneRecordOfWhatWasDone(t *testing.T) {
 			return nil
 		})
 		if (err != nil) != (nodes == "a b c") {
-			t.Fatalf("%s: %v", nodes, err)
+			t.Fatalf("commit for nodes %q: got error %v, want only the last commit to fail", nodes, err)
 		}
 		must.Do(t, w.WritePending(t.Context(), w.view()))
 	}
@@ -409,6 +413,6 @@ func TestAnActionOfSeveralCommitsHasOneRecordOfWhatWasDone(t *testing.T) {
 	series.End(t.Context())
 	w.awaitRecords()
 	if got := w.auditLog.with(audit.KindRevocation, "action", "key.revoke"); len(got) != 1 || got[0].Detail["nodes"] != "a b" {
-		t.Errorf("records: %+v, want one of a and b", got)
+		t.Errorf("key.revoke records = %+v, want one that lists the nodes a and b", got)
 	}
 }

@@ -48,7 +48,7 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 		"follows", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	proxy, other := w.joined(w.boot, "proxy", "eu-west"), w.joined(w.boot, "other", "eu-west")
 	for _, j := range []*joiner{votes, follows} {
-		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
+		w.eventually("the control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 	}
 	must.Do(t, e.set(votes.id(), "127.0.0.1:9", true))
 	before := w.node(other).Addresses
@@ -57,17 +57,17 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 		to := keyring.Addresses{Mesh: fmt.Sprintf("10.0.0.%d:7443", i), Gossip: fmt.Sprintf("10.0.0.%d:7444", i),
 			Proxy: "login.example.com:443"}
 		w.reportFrom(j, to)
-		w.eventually("its record to follow", func() bool { return w.node(j).Addresses == to })
+		w.eventually("the node's record has the reported addresses", func() bool { return w.node(j).Addresses == to })
 	}
 
-	w.eventually("the engine to follow", func() bool {
+	w.eventually("the Raft configuration has the new addresses", func() bool {
 		a, b := e.get(votes.id()), e.get(follows.id())
 		return a.Address == "10.0.0.0:7443" && a.Voter && b.Address == "10.0.0.1:7443" && !b.Voter
 	})
 	if got := w.node(other).Addresses; got != before {
-		t.Errorf("a node that has not moved is at %v", got)
+		t.Errorf("addresses of a node that did not move = %v, want %v", got, before)
 	}
-	w.eventually("the audit log to say who moved",
+	w.eventually("the audit log records all three moves",
 		func() bool { return len(w.auditLog.with("admin", "action", "node.move")) == 3 })
 
 	// A node that keeps reporting new addresses causes only a few commits, and its record is correct in the
@@ -83,12 +83,12 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 		}
 	}
 	if written == 0 || written > 10 {
-		t.Errorf("%d of 50 changes were written", written)
+		t.Errorf("%d of 50 address changes were written, want 1 to 10", written)
 	}
 
 	w.clock.advance(time.Minute)
 	w.reportFrom(proxy, last)
-	w.eventually("its record to follow", func() bool { return w.node(proxy).Addresses == last })
+	w.eventually("the node's record has the last reported addresses", func() bool { return w.node(proxy).Addresses == last })
 }
 
 func TestWhatANodeMayNotReportAsItsAddress(t *testing.T) {
@@ -103,12 +103,12 @@ func TestWhatANodeMayNotReportAsItsAddress(t *testing.T) {
 		"unclean": {Mesh: "10.0.0.1:7443\nnode: n-other"},
 	} {
 		if _, err := keyring.MoveNode(*w.node(j), a); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: MoveNode returned error %v, want Invalid", name, err)
 		}
 		w.reportFrom(j, a)
 		w.settled()
 		if got := w.node(j).Addresses; got != was {
-			t.Errorf("%s: its record has %v", name, got)
+			t.Errorf("%s: the node's addresses = %v, want them unchanged: %v", name, got, was)
 		}
 	}
 }
@@ -126,7 +126,7 @@ func TestAVoterOutOfReachIsNoVote(t *testing.T) {
 	a, b := w.joined(w.boot, "near", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "out", "ap-south",
 		iapmeshv1.Role_ROLE_CONTROL)
 	for _, j := range []*joiner{a, b} {
-		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
+		w.eventually("the control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 		must.Do(t, e.set(j.id(), "127.0.0.1:9", true))
 	}
 
@@ -138,7 +138,7 @@ func TestAVoterOutOfReachIsNoVote(t *testing.T) {
 	must.Do(t, err)
 	for _, n := range status.Nodes {
 		if n.Unreached != (n.Node.Id == b.id()) {
-			t.Errorf("%s: unreached %v", n.Node.Name, n.Unreached)
+			t.Errorf("node %s: Unreached = %v, want true only for the node named out", n.Node.Name, n.Unreached)
 		}
 	}
 

@@ -34,10 +34,11 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	record := w.view().Keyring.Admins[bob.Admin.Id]
 	if record == nil || !record.PublicKey.Equal(leaf.PublicKey) || record.Check(w.clock.now()) != nil ||
 		after(state.RevisionOf(bob.Rollout.Revision), w.view().Revision) {
-		t.Fatalf("the record of %v: %+v", bob.Admin, record)
+		t.Fatalf("record of administrator %v = %+v, want a valid record with the certificate's key at the rollout's revision",
+			bob.Admin, record)
 	}
 	if got := leaf.URIs[0].String(); got != "spiffe://mesh.test/admin/bob" || len(bob.Bundle) != 1 {
-		t.Errorf("certificate of %s with %d roots", got, len(bob.Bundle))
+		t.Errorf("certificate has the ID %s and %d roots, want spiffe://mesh.test/admin/bob and 1", got, len(bob.Bundle))
 	}
 
 	again, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), request)
@@ -45,7 +46,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	if again.Admin.Id != bob.Admin.Id ||
 		!w.view().Keyring.Admins[bob.Admin.Id].ExpiresAt.Equal(record.ExpiresAt) ||
 		len(w.view().Keyring.Admins) != 2 {
-		t.Error("the same request made another administrator")
+		t.Error("repeating the same request created or changed an administrator, want it idempotent")
 	}
 
 	same := &iapmeshv1.IssueAdminRequest{Name: "bert", Csr: request.Csr}
@@ -63,7 +64,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 		_, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), tc.request)
 		wantKind(t, what, err, tc.kind, tc.says)
 		if len(w.view().Keyring.Admins) != before {
-			t.Errorf("%s: was written", what)
+			t.Errorf("%s: the rejected request created an administrator, want none", what)
 		}
 	}
 
@@ -79,17 +80,17 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	must.Do(t, err)
 	if revoked.Admin.Reason != "left" || revoked.Admin.RevokedAt == nil ||
 		after(state.RevisionOf(revoked.Rollout.Revision), w.view().Revision) {
-		t.Errorf("revoked: %+v", revoked)
+		t.Errorf("RevokeAdmin = %+v, want the reason \"left\", a revocation time and an applied revision", revoked)
 	}
 	if err := w.view().Keyring.Admins[bob.Admin.Id].Check(w.clock.now()); !fault.Is(err, fault.Denied) {
-		t.Errorf("a revoked administrator counts: %v", err)
+		t.Errorf("Check of the revoked administrator = %v, want Denied", err)
 	}
 
 	_, err = w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RevokeAdminRequest{Admin: bob.Admin.Id, Reason: "again"})
 	must.Do(t, err)
 	if w.view().Keyring.Admins[bob.Admin.Id].Reason != "left" {
-		t.Error("the second revocation changed the first")
+		t.Error("a second revocation changed the reason of the first, want \"left\"")
 	}
 	_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), request)
 	wantKind(t, "a revoked key", err, fault.Denied, "revoked")
@@ -98,11 +99,11 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	second, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), adminRequest(t, "bob"))
 	must.Do(t, err)
 	if second.Admin.Id == bob.Admin.Id || bytes.Equal(second.Certificate, bob.Certificate) {
-		t.Error("the new bob is the old one")
+		t.Error("the new administrator bob has the revoked one's ID or certificate, want new ones")
 	}
 	if len(w.auditLog.with(audit.KindAdmin, "action", "admin.issue")) != 3 || // including the first owner
 		len(w.auditLog.with(audit.KindAdmin, "action", "admin.revoke")) != 1 {
-		t.Error("not every act is recorded, once")
+		t.Error("wrong number of audit records, want 3 for admin.issue and 1 for admin.revoke")
 	}
 }
 
@@ -118,7 +119,7 @@ func TestTheLastAdministratorStays(t *testing.T) {
 	op, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), operator)
 	must.Do(t, err)
 	if op.Admin.Role != operator.Role || w.view().Keyring.Admins[op.Admin.Id].Role != keyring.Operator {
-		t.Errorf("the operator: %+v", op.Admin)
+		t.Errorf("issued administrator = %+v, want the role operator", op.Admin)
 	}
 
 	operator.Role = iapmeshv1.AdminRole_ADMIN_ROLE_OWNER
@@ -131,7 +132,7 @@ func TestTheLastAdministratorStays(t *testing.T) {
 		&iapmeshv1.RevokeAdminRequest{Admin: "bob"})
 	wantKind(t, "revoke the last", err, fault.Denied, "last valid owner")
 	if !w.view().Keyring.Admins[bob.Admin.Id].RevokedAt.IsZero() {
-		t.Error("the last administrator is revoked")
+		t.Error("the last owner was revoked, want the record unchanged")
 	}
 
 	_, err = w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/bob"),

@@ -44,7 +44,7 @@ func TestAdminSessionsAreLimitedPerSubject(t *testing.T) {
 	}
 
 	if err := w.adminLogin(t.Context(), "sso/ana"); !fault.Is(err, fault.Exhausted) {
-		t.Errorf("one more login: %v, want Exhausted", err)
+		t.Errorf("login number 251 of one user: got error %v, want Exhausted", err)
 	}
 	must.Do(t, w.adminLogin(t.Context(), "sso/bob"))
 }
@@ -73,6 +73,6 @@ func TestAdminSessionCannotLiftBlockThatOvertakesItsRequest(t *testing.T) {
 	})
 
 	if !errors.Is(err, errBlocked) || !isBlocked() {
-		t.Errorf("lift: %v; still blocked: %v", err, isBlocked())
+		t.Errorf("LiftRevocation: error %v, still blocked = %v; want errBlocked and true", err, isBlocked())
 	}
 }

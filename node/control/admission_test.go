@@ -40,25 +40,25 @@ func TestJoinMakesANode(t *testing.T) {
 	n := w.node(j)
 	switch {
 	case n == nil || n.State != keyring.NodeEnrolled || n.ProvisioningKey != w.boot.ID() || n.Name != "web-1":
-		t.Errorf("node: %+v", n)
+		t.Errorf("node record = %+v, want web-1 enrolled with the bootstrap key", n)
 	case answer.NodeId != j.id() || id.Node != j.id() || id.Kind != keyring.KindNode || id.Region != "us-east":
-		t.Errorf("answer for %s, certificate for %+v", answer.NodeId, id)
+		t.Errorf("response is for node %s with certificate ID %+v, want the joining node in us-east", answer.NodeId, id)
 	case len(answer.Bundle) != 1 || len(answer.ControlNodes) != 1 || answer.MeshId != "m-1" ||
 		after(state.RevisionOf(answer.Revision), w.view().Revision):
-		t.Errorf("answer: %+v", answer)
+		t.Errorf("response = %+v, want one root, one control node, mesh m-1 and an applied revision", answer)
 	case !w.opens(j, keyring.GroupProxies) || !w.opens(j, keyring.AssertionGroup("us-east", "")) ||
 		!w.opens(j, keyring.GroupGossip) || w.opens(j, keyring.GroupControl):
-		t.Error("it opens other audiences than a proxy's")
+		t.Error("the node is in the wrong recipient groups, want proxies, gossip and its region's assertion group, but not control")
 	case w.view().Keyring.ActiveSessionKey(j.id()) == nil ||
 		w.view().Keyring.ActiveAssertionKey("us-east", "") == nil:
-		t.Error("no first session key, or no assertion key for its region")
+		t.Error("the node has no active session key or its region no assertion key, want both")
 	case w.key(w.boot.ID()).Uses != 1:
-		t.Errorf("%d uses", w.key(w.boot.ID()).Uses)
+		t.Errorf("uses of the bootstrap key = %d, want 1", w.key(w.boot.ID()).Uses)
 	}
 
 	if rs := w.auditLog.with(audit.KindJoin, "node", j.id()); len(rs) != 1 ||
 		rs[0].Detail["decision"] != "admitted" || rs[0].Detail["source"] != "192.0.2.7" {
-		t.Errorf("records: %+v", rs)
+		t.Errorf("join records = %+v, want one that admits the node from 192.0.2.7", rs)
 	}
 }
 
@@ -123,11 +123,12 @@ func TestWhoCannotSignLearnsNothing(t *testing.T) {
 	}
 
 	if len(answers) != 1 {
-		t.Errorf("%d different answers: %v", len(answers), answers)
+		t.Errorf("got %d different errors, want 1: %v", len(answers), answers)
 	}
 	if at := w.view().Revision; at != before ||
 		len(w.auditLog.with(audit.KindJoin, "decision", "refused")) != 0 {
-		t.Errorf("revision %v, was %v: something was written, or the audit log can be flooded", at, before)
+		t.Errorf("revision = %v (was %v) or refusals were recorded; want unauthenticated joins to write nothing, so that they cannot flood the audit log",
+			at, before)
 	}
 }
 
@@ -247,12 +248,12 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 		_, err := w.Provision.Join(t.Context(), tc.attempt())
 		wantKind(t, name, err, tc.kind, tc.says)
 		if at := w.view().Revision; at != before || w.key(plain.ID()).Uses != uses {
-			t.Errorf("%s: something was written at %v", name, at)
+			t.Errorf("%s: the rejected join wrote to the state or used the key (revision %v), want no change", name, at)
 		}
 	}
 
 	if rs := w.auditLog.with(audit.KindJoin, "decision", "refused"); len(rs) != 31 {
-		t.Errorf("%d refusals recorded, want each", len(rs))
+		t.Errorf("recorded refusals = %d, want 31, one for each case", len(rs))
 	}
 }
 
@@ -308,14 +309,15 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 	must.Do(t, err)
 	if again.NodeId != first.NodeId || w.key(secret.ID()).Uses != 1 ||
 		w.key(secret.ID()).State != keyring.KeyExhausted {
-		t.Errorf("second answer for %s, key %+v", again.NodeId, w.key(secret.ID()))
+		t.Errorf("the repeated join returned node %s and left the key as %+v, want the same node and one use",
+			again.NodeId, w.key(secret.ID()))
 	}
 
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "web-2", "eu-west").attempt())
 	wantKind(t, "another one", err, fault.Exhausted, "1 of 1, the last one by "+j.id()+" (web-1) at")
 
 	w.clock.advance(48 * time.Hour)
-	w.eventually("its departure, unconfirmed", func() bool { return w.node(j).State == keyring.NodeLeft })
+	w.eventually("the unconfirmed node has left the mesh", func() bool { return w.node(j).State == keyring.NodeLeft })
 	_, err = w.Provision.Join(t.Context(), j.attempt())
 	wantKind(t, "two days later", err, fault.Denied, "join again")
 
@@ -325,7 +327,7 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 	w.clock.advance(25 * time.Hour)
 	w.eventually("expiry", func() bool { return w.key(secret.ID()).State == keyring.KeyExpired })
 	if _, err := w.Provision.Join(t.Context(), k.attempt()); err != nil {
-		t.Errorf("expired key, same join: %v", err)
+		t.Errorf("repeating a join with an expired key: got error %v, want nil", err)
 	}
 
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: secret.ID()})
@@ -350,14 +352,15 @@ func TestACommitInDoubtBurnsNothing(t *testing.T) {
 
 	_, err := w.Provision.Join(t.Context(), j.attempt())
 	if !errors.Is(err, store.ErrInDoubt) {
-		t.Fatalf("%v, want in doubt", err)
+		t.Fatalf("Join: got error %v, want ErrInDoubt", err)
 	}
 
 	w.engine.setSpoil(nil)
 	answer, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
 	if answer.NodeId != j.id() || w.key(secret.ID()).Uses != 1 {
-		t.Errorf("answer for %s, %d uses", answer.NodeId, w.key(secret.ID()).Uses)
+		t.Errorf("the retry returned node %s with %d key uses, want the same node and 1 use",
+			answer.NodeId, w.key(secret.ID()).Uses)
 	}
 }
 
@@ -387,7 +390,8 @@ func TestTenRaceForThreeUses(t *testing.T) {
 
 	if admitted != 3 || results[fault.Exhausted] != 7 || w.key(secret.ID()).Uses != 3 ||
 		len(w.view().Keyring.NodesUnder(secret.ID())) != 3 {
-		t.Errorf("%d admitted, refusals %v, %d uses", admitted, results, w.key(secret.ID()).Uses)
+		t.Errorf("%d joins admitted, refusals by kind %v, %d key uses; want 3 admitted, 7 Exhausted and 3 uses",
+			admitted, results, w.key(secret.ID()).Uses)
 	}
 }
 
@@ -408,10 +412,10 @@ func TestRacersShareNoNameAndNoPlace(t *testing.T) {
 	racers.Wait()
 
 	if n := len(w.view().Keyring.NodesUnder(secret.ID())); n != 2 {
-		t.Errorf("%d nodes on 2 places", n)
+		t.Errorf("%d nodes joined with a key whose max_active is 2, want 2", n)
 	}
 	if n := len(w.view().Keyring.NodesUnder(other.ID())); n != 1 {
-		t.Errorf("%d nodes of one name", n)
+		t.Errorf("%d nodes joined with the same name, want 1", n)
 	}
 }
 
@@ -426,10 +430,10 @@ func TestAnUnconfirmedJoinReturnsItsUse(t *testing.T) {
 	w.clock.advance(keyring.UnconfirmedAfter)
 	w.eventually("departure", func() bool { return w.node(j).State == keyring.NodeLeft })
 	if k := w.key(secret.ID()); k.Uses != 0 || k.State != keyring.KeyActive || len(k.RecentUses) != 0 {
-		t.Errorf("key: %+v", k)
+		t.Errorf("key = %+v, want it active again with no uses", k)
 	}
 	if k := w.view().Keyring.ActiveSessionKey(j.id()); k != nil {
-		t.Errorf("its session key still signs: %+v", k)
+		t.Errorf("the departed node still has the active session key %+v, want none", k)
 	}
 
 	_, err = w.Provision.Confirm(t.Context(), j.id())
@@ -444,7 +448,8 @@ func TestConfirmRenewLeave(t *testing.T) {
 	j := w.joined(w.boot, "web-1", "eu-west")
 	before := w.view().Revision
 	if _, err := w.Provision.Confirm(t.Context(), j.id()); err != nil || w.view().Revision != before {
-		t.Errorf("confirm again: %v, revision %v, was %v", err, w.view().Revision, before)
+		t.Errorf("second Confirm: error %v, revision %v (was %v); want no error and no write",
+			err, w.view().Revision, before)
 	}
 	_, err := w.Provision.Confirm(t.Context(), "n-nobody")
 	wantKind(t, "confirm nobody", err, fault.NotFound, "n-nobody")
@@ -456,7 +461,8 @@ func TestConfirmRenewLeave(t *testing.T) {
 	must.Do(t, err)
 	if want := w.clock.now().Add(keyring.NodeCertLife); !cert.NotAfter.Equal(want) ||
 		!w.node(j).CertExpiresAt.Equal(want) {
-		t.Errorf("until %v, record %v, want %v", cert.NotAfter, w.node(j).CertExpiresAt, want)
+		t.Errorf("certificate expires at %v and the node record says %v, want %v for both",
+			cert.NotAfter, w.node(j).CertExpiresAt, want)
 	}
 
 	_, err = w.Provision.Renew(t.Context(), j.id(), w.firstNode.body.Csr)
@@ -468,15 +474,15 @@ func TestConfirmRenewLeave(t *testing.T) {
 	must.Do(t, err)
 	must.Do(t, second(w.Provision.Leave(t.Context(), j.id()))) // a retry, as after a lost response
 	if n := w.node(j); n.State != keyring.NodeLeft || n.Reason != "left" {
-		t.Errorf("node: %+v", n)
+		t.Errorf("node record = %+v, want it left with the reason \"left\"", n)
 	}
 	if records := w.auditLog.with(audit.KindAdmin, "action", "node.leave"); len(records) != 1 ||
 		records[0].Detail["node"] != j.id() {
-		t.Errorf("records: %v", records)
+		t.Errorf("node.leave records = %v, want one for this node", records)
 	}
 	for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
 		if k.State != keyring.SigningVerifyOnly {
-			t.Errorf("session key %s is %s: what it signed counts until it is over", k.KID, k.State)
+			t.Errorf("session key %s is %s, want verify-only so that its tokens stay valid until they expire", k.KID, k.State)
 		}
 	}
 
@@ -499,23 +505,23 @@ func TestASilentNodeLapsesDepartsAndComesBack(t *testing.T) {
 	_, err := w.Provision.Renew(t.Context(), j.id(), j.body.Csr)
 	must.Do(t, err)
 	if w.node(j).State != keyring.NodeActive {
-		t.Errorf("its key did not bring it back: %s", w.node(j).State)
+		t.Errorf("node state after a renewal = %s, want active", w.node(j).State)
 	}
 
 	w.pass(keyring.LeftAfter, gone)
-	w.eventually("departure, which is recorded", func() bool {
+	w.eventually("the node that stayed silent has left, with an audit record", func() bool {
 		records := w.auditLog.with(audit.KindAdmin, "action", "node.left")
 		return w.node(gone).State == keyring.NodeLeft && len(records) == 1 && records[0].Detail["node"] == gone.id()
 	})
 	if n := w.node(w.firstNode); n.State != keyring.NodeActive {
-		t.Errorf("the founder is %s", n.State)
+		t.Errorf("state of the first node = %s, want active", n.State)
 	}
 }
 
 func TestOnlyTheLeaderWrites(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t) // this node is not the leader
-	w.eventually("a view", func() bool { return w.view() != nil })
+	w.eventually("the first view is available", func() bool { return w.view() != nil })
 	before := w.view().Revision
 
 	for what, call := range map[string]func() error{
@@ -545,12 +551,13 @@ func TestOnlyTheLeaderWrites(t *testing.T) {
 		var elsewhere *txn.NotLeaderError
 		if !errors.As(err, &elsewhere) || elsewhere.ID != "n-other" || elsewhere.Address != "127.0.0.1:2" ||
 			!fault.Is(err, fault.Unavailable) {
-			t.Errorf("%s: %v, want the leader's name and address", what, err)
+			t.Errorf("%s on a follower: got error %v, want an Unavailable NotLeaderError with the leader's name and address",
+				what, err)
 		}
 	}
 
 	if w.view().Revision != before || !strings.Contains(second(w.RequireLeader()).Error(), "n-other") {
-		t.Errorf("something was written, or %v", second(w.RequireLeader()))
+		t.Errorf("the follower wrote to the state, or RequireLeader = %v does not name n-other", second(w.RequireLeader()))
 	}
 }
 
@@ -566,6 +573,6 @@ func TestTimesNeverGoBack(t *testing.T) {
 	_, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
 	if at := w.node(j).EnrolledAt; at.Before(created) {
-		t.Errorf("enrolled at %v, before the mesh was founded at %v", at, created)
+		t.Errorf("EnrolledAt = %v, want no earlier than the mesh's creation at %v", at, created)
 	}
 }

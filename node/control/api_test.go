@@ -30,21 +30,21 @@ func TestEachCallOfAnAdministratorIsChecked(t *testing.T) {
 	by, err := call(reads, fault.New(fault.Denied, "a node"))
 	wantKind(t, "a stranger", err, fault.Denied, "a node")
 	if by != "" {
-		t.Error("the call of a stranger was answered")
+		t.Error("the handler ran for a caller who is not an administrator, want the call refused")
 	}
 
 	if by, err = call(reads, nil); err != nil || by != "admin/ana" {
-		t.Errorf("a node that does not lead answers %q: %v", by, err)
+		t.Errorf("read on a follower: caller = %q, error %v; want admin/ana and no error", by, err)
 	}
 
 	by, err = call(writes, nil)
 	wantKind(t, "a change where another node leads", err, fault.Unavailable, "n-other")
 	if by != "" {
-		t.Error("a node that does not lead took a change")
+		t.Error("a follower ran the handler of a write, want the call refused")
 	}
 
 	w.start()
 	if by, err = call(writes, nil); err != nil || by != "admin/ana" {
-		t.Errorf("the leader answers %q: %v", by, err)
+		t.Errorf("write on the leader: caller = %q, error %v; want admin/ana and no error", by, err)
 	}
 }

@@ -52,7 +52,7 @@ func TestReviewDoesNotHoldWriteLock(t *testing.T) {
 	must.Get(w.applies(shopRoute("web", allowSales)))
 	must.Get(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "shop.web"}))
 	if *reviews != 3 {
-		t.Errorf("%d reviews, want one for each call", *reviews)
+		t.Errorf("reviews = %d, want 3, one for each call", *reviews)
 	}
 }
 
@@ -67,7 +67,7 @@ func TestOvertakenChangeIsReviewedAgain(t *testing.T) {
 
 	must.Get(w.applies(shopRoute("web", allowSales)))
 	if routes := len(w.view().Config.Routes); *reviews != control.MaxOvertaken+1 || routes != control.MaxOvertaken+2 {
-		t.Errorf("%d routes after %d reviews", routes, *reviews)
+		t.Errorf("got %d routes after %d reviews, want MaxOvertaken+2 routes and MaxOvertaken+1 reviews", routes, *reviews)
 	}
 }
 
@@ -124,7 +124,7 @@ func TestReviewStopsWhenCallerLeaves(t *testing.T) {
 	req := apply(t, shopRoute("web", "path: /a, deny: [{anyone: true, paths: [/b/]}]"))
 	for _, req.DryRun = range []bool{true, false} {
 		if _, err := asEditor(w, v1.ConfigService_Apply_FullMethodName, leaving, req); !errors.Is(err, context.Canceled) {
-			t.Errorf("dry run %v: got %v", req.DryRun, err)
+			t.Errorf("dry run = %v: got error %v, want context.Canceled", req.DryRun, err)
 		}
 	}
 	wantKind(t, "a caller who waits", second(w.send(req)), fault.Invalid, "matches no request")
@@ -132,7 +132,8 @@ func TestReviewStopsWhenCallerLeaves(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if findings, unchecked := w.Review(ctx, w.view()); len(findings) > 0 || len(unchecked) != 1 {
-		t.Errorf("doctor's interrupted review: findings %q, unchecked %q", findings, unchecked)
+		t.Errorf("canceled doctor review: findings %q, unchecked %q; want no findings and one unchecked item",
+			findings, unchecked)
 	}
 }
 

@@ -49,7 +49,8 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 						Grace: durationpb.New(time.Hour)})
 				must.Do(t, err)
 				if !after.AwaitsApproval() || before.State != keyring.KeyActive || before.Successor != "" {
-					t.Fatalf("%+v, then %+v", before, after)
+					t.Fatalf("after RotateKey: key %+v, successor %+v; want the key still active and the successor awaiting approval",
+						before, after)
 				}
 
 				_, err = w.Provision.Join(t.Context(), newJoiner(t, next, "early", "eu-west").attempt())
@@ -60,7 +61,7 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 
 				must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
 				if k := w.key(next.ID()); k.State != keyring.KeyActive || !k.NeedsApproval {
-					t.Errorf("approved: %+v", k)
+					t.Errorf("approved successor = %+v, want it active with NeedsApproval set", k)
 				}
 			}
 		})
@@ -89,6 +90,7 @@ func TestARotatorsSuccessorOfSuchAKeyTakesTwo(t *testing.T) {
 	must.Do(t, w.complete(w.firstNode, key.ID(), next.ID()))
 	if k := w.key(next.ID()); k.State != keyring.KeyActive || !k.NeedsApproval ||
 		w.key(key.ID()).Successor != next.ID() {
-		t.Errorf("completed: %+v", k)
+		t.Errorf("successor after the rotation = %+v, want it active, with NeedsApproval set, and linked from its predecessor",
+			k)
 	}
 }

@@ -42,7 +42,7 @@ func (w *requestWorld) wantApprovers(id string, want ...string) {
 		got = append(got, p.Subject)
 	}
 	if !slices.Equal(got, want) {
-		w.t.Errorf("approved by %q, want %q", got, want)
+		w.t.Errorf("approvers = %q, want %q", got, want)
 	}
 }
 
@@ -99,7 +99,7 @@ func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 	wantKind(t, "less afterwards", w.approveFor("bob", id, time.Minute), fault.Conflict, "answered already")
 	w.wantFor("less time", 20*time.Minute)
 	if got := state.Granted(w.view().AccessRequest(id)); got != 20*time.Minute {
-		t.Errorf("granted: %s", got)
+		t.Errorf("granted duration = %s, want 20m", got)
 	}
 
 	id = w.asks("root", time.Hour)
@@ -107,10 +107,11 @@ func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 	must.Do(t, w.refuseBecause("bob", id, "not\n today"))
 	w.wantApprovers(id)
 	if r := w.view().AccessRequest(id); r.RefusalReason != "not today" || w.steps(id)[1] != "access.refuse okta/bob not today" {
-		t.Errorf("stored %v, recorded %q", r, w.steps(id))
+		t.Errorf("stored request = %v and audit steps = %q, want the refusal reason \"not today\" in both", r, w.steps(id))
 	}
 	if !slices.Equal(features, w.view().FeaturesInUse()) {
-		t.Errorf("an approver has ended the way back: %q", w.view().FeaturesInUse())
+		t.Errorf("features in use = %q, want them unchanged so that an approval never prevents a rollback",
+			w.view().FeaturesInUse())
 	}
 
 	w.addProxy(feature.ShorterGrants, "two-approvers", "request-outcomes")
@@ -303,7 +304,7 @@ func TestReadingAnEmergencyGivesNoRightToEndIt(t *testing.T) {
 		return w.view().MayRead(&w.sessions[user].Identity, w.view().AccessRequest(id))
 	}
 	if !reads("fay", emergency) || reads("fay", ordinary) || reads("eve", emergency) {
-		t.Error("only an emergency is for all requesters, and only for them")
+		t.Error("MayRead: want another requester (fay) to read the emergency request but not the ordinary one, and a non-requester (eve) not to read the emergency request")
 	}
 
 	for _, to := range []iapmeshv1.AccessRequestState{approve, refuse, withdraw} {

@@ -32,7 +32,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 			ok = ok && strings.Contains(got[i], want[i])
 		}
 		if !ok {
-			t.Errorf("%s: %q, want %q", what, got, want)
+			t.Errorf("%s: status warnings = %q, want %q", what, got, want)
 		}
 	}
 
@@ -61,7 +61,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 	must.Do(t, err)
 	if text := status.Warnings[0].Text; !strings.Contains(text, "Z: store: disk full") ||
 		len(text) > 500 {
-		t.Errorf("%d bytes: %s", len(text), text)
+		t.Errorf("warning has %d bytes, want at most 500, including the rotator's error: %s", len(text), text)
 	}
 
 	failing := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
@@ -88,7 +88,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 	says("confirmed", overdue)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(scheduled.ID()))
 	must.Do(t, err)
-	w.eventually("the CA to issue, once all have acknowledged it", func() bool {
+	w.eventually("the new CA is active, after all nodes have acknowledged it", func() bool {
 		w.clock.advance(time.Second)
 		w.allNodesReport()
 		return w.view().Keyring.Authorities[serial].State == keyring.AuthorityActive
@@ -120,10 +120,11 @@ func TestTheStatusNamesAggregatorsThatTakeNothing(t *testing.T) {
 	}
 	if text := said[agg.id()]; len(said) != 2 || len(text) > 500 || !strings.HasPrefix(text,
 		"aggregator agg is not accepting audit records from px-1 (2 nodes in total): no space left") {
-		t.Errorf("%d bytes of %d: %q", len(text), len(said), said)
+		t.Errorf("the aggregator's warning has %d bytes and there are %d warnings, want at most 500 bytes, naming px-1 and the error, and 2 warnings: %q",
+			len(text), len(said), said)
 	}
 	if text := said[fills.id()]; !strings.Contains(text, "from 1 node; the log on px-1 is 25% full") {
-		t.Errorf("%q", text)
+		t.Errorf("warning for px-1 = %q, want it to say that 1 node lags and its log is 25%% full", text)
 	}
 }
 
@@ -149,13 +150,13 @@ func TestRestartedAggregatorIsReportedOnlyAfterNodesHaveRetried(t *testing.T) {
 
 	w.pass(30*time.Second, agg)
 	if !warns() {
-		t.Error("no warning while the aggregator is down")
+		t.Error("the status has no warning while the aggregator is down, want one")
 	}
 
 	w.allNodesReport()
 	for seconds := 0; seconds <= 60; seconds += 5 {
 		if got, want := warns(), seconds >= 45; got != want {
-			t.Errorf("%d s after the aggregator has returned: warning %t, want %t", seconds, got, want)
+			t.Errorf("%d s after the aggregator returned: warning = %t, want %t", seconds, got, want)
 		}
 		w.pass(5 * time.Second)
 	}
@@ -174,6 +175,7 @@ func TestTheStatusNamesUpstreamsThatFail(t *testing.T) {
 	must.Do(t, err)
 	if len(status.Warnings) != 1 || len(status.Warnings[0].Text) > 500 || !strings.HasPrefix(status.Warnings[0].Text,
 		"upstream http://10.0.0.7:8080 of route shop does not answer px-1 (2 nodes in total): connection refused") {
-		t.Errorf("%v", status.Warnings)
+		t.Errorf("warnings = %v, want one of at most 500 bytes that names the upstream, the route and px-1, and counts 2 nodes",
+			status.Warnings)
 	}
 }

@@ -47,34 +47,35 @@ func TestTheEndOfAnAuditLogOutlivesTheLeader(t *testing.T) {
 	}
 	w.settled()
 	if got := w.endInStatus(w.Controller, px); got.GetSize() != 9 || w.written(state.NodePath(px.id())) != joined {
-		t.Fatalf("a node that runs: the status has %v, and its record %+v", got, w.node(px).AuditLogEnd)
+		t.Fatalf("for a running node, the status has the log end %v and its record %+v; want size 9 in the status and no write to the record",
+			got, w.node(px).AuditLogEnd)
 	}
 
 	w.Reports.HearAuditLogEnd(px.id(), &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Size: 12, Closed: true})
 	w.clock.advance(time.Minute)
-	w.eventually("the end in its record", func() bool { return w.node(px).AuditLogEnd.Closed })
+	w.eventually("the node's record has the closed end of its log", func() bool { return w.node(px).AuditLogEnd.Closed })
 
 	stop()
 	w.configure(func(*control.Config) {})
 	w.start()
 	if got := w.endInStatus(w.Controller, px); got.GetSize() != 12 || !got.Closed {
-		t.Errorf("the next leader has %v", got)
+		t.Errorf("log end at the next leader = %v, want it closed at 12 records", got)
 	}
 
 	// The node runs again, with a release that reports no log end or an invalid one.
 	w.Reports.HearAuditLogEnd(px.id(), &iapmeshv1.AuditLogEnd{Run: audit.EndOfLog, Closed: true})
-	w.eventually("an open end in its record", func() bool { return !w.node(px).AuditLogEnd.Closed })
+	w.eventually("the log end in the node's record is open again", func() bool { return !w.node(px).AuditLogEnd.Closed })
 	if got := w.node(px).AuditLogEnd; got.Size != 12 {
-		t.Errorf("its record has %+v", got)
+		t.Errorf("log end in the node's record = %+v, want size 12", got)
 	}
 
 	w.reportsEnd(px, 6, 3)
 	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
 	if got := w.node(px).AuditLogEnd; got.Size != 3 || got.Closed {
-		t.Errorf("after its removal, its record has %+v", got)
+		t.Errorf("log end after the node's removal = %+v, want it open at size 3", got)
 	}
 	if used := w.view().FeaturesInUse(); !slices.Equal(used, features) {
-		t.Errorf("features are switched on: %v", used)
+		t.Errorf("features in use = %v, want them unchanged: %v", used, features)
 	}
 }
 
@@ -95,17 +96,17 @@ func TestOnlyANodeThatHasLeftClosesItsLogAndNeverEarlier(t *testing.T) {
 	wantKind(t, "no run", w.Provision.CloseAuditLog(t.Context(), px.id(), &iapmeshv1.AuditLogEnd{Closed: true}),
 		fault.Invalid, "invalid audit log end")
 	if got := w.node(px).AuditLogEnd; got.Closed || got.Size != 20 {
-		t.Fatalf("after the refusals, its record has %+v", got)
+		t.Fatalf("log end after the rejected calls = %+v, want it open at size 20", got)
 	}
 
 	must.Do(t, closeAt(5, 30))
 	must.Do(t, closeAt(5, 30))
 	w.settled()
 	if got := w.node(px).AuditLogEnd; !got.Closed || got.Size != 30 {
-		t.Errorf("its record has %+v", got)
+		t.Errorf("log end in the node's record = %+v, want it closed at size 30", got)
 	}
 	if got := w.auditLog.with(audit.KindAdmin, "records", "30"); len(got) != 1 {
-		t.Errorf("recorded: %v", got)
+		t.Errorf("audit records of closing the log = %v, want exactly one", got)
 	}
 
 	var err error
@@ -158,7 +159,7 @@ func TestAProxyThatLeftByRuleIsConfirmedWhenItClosesItsLog(t *testing.T) {
 		&iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Size: 3, Closed: true}))
 	c.awaitFormer(gone)
 	if n := c.view().Keyring.Former[gone.id()]; !n.AuditLogEnd.Closed || len(c.unconfirmed(c.view().Revision)) > 0 {
-		t.Errorf("its record: %+v", n)
+		t.Errorf("record of the former node = %+v, want its log closed and no unconfirmed nodes", n)
 	}
 }
 
@@ -236,12 +237,12 @@ func TestOnlyAnOrderlyDepartureNeedsACopyOfTheAuditLog(t *testing.T) {
 			}
 
 			if got := w.node(agg[0]).State; got != tc.want {
-				t.Errorf("it is %s", got)
+				t.Errorf("aggregator state = %s, want %v", got, tc.want)
 			}
 			removed := w.auditLog.with(audit.KindAdmin, "action", "node.remove")
 			if accepted := len(removed) > 0 && strings.Contains(removed[0].Detail["reason"], "is accepted"); accepted !=
 				(name == "an accepted loss") {
-				t.Errorf("recorded: %v", removed)
+				t.Errorf("node.remove records = %v, want an accepted loss mentioned only if the loss was accepted", removed)
 			}
 		})
 	}
@@ -262,6 +263,6 @@ func TestTwoAggregatorsCannotLeaveOnEachOthersCopy(t *testing.T) {
 	w.clock.advance(keyring.LiveWithin / 2)
 	wantKind(t, "the second", second(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "aggregators changed")
 	if first, other := w.node(agg[0]).State, w.node(agg[1]).State; first != keyring.NodeActive || other != keyring.NodeLeft {
-		t.Errorf("they are %s and %s", first, other)
+		t.Errorf("aggregator states = %s and %s, want active and left", first, other)
 	}
 }

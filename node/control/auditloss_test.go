@@ -70,7 +70,7 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 		return resp.Losses
 	}
 	if all := list(ctx, ""); len(all) != 1 || all[0].By != "admin/ana" || len(list(ctx, all[0].Id)) > 0 {
-		t.Errorf("listed: %v", all)
+		t.Errorf("ListAcceptedLosses = %v, want one loss by admin/ana and no further page", all)
 	}
 
 	var recorded []string
@@ -82,10 +82,10 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 	}
 	w.auditLog.mu.Unlock()
 	if got := fmt.Sprint(recorded); got != "[admin/ana 20 a disk failed]" {
-		t.Errorf("recorded: %s", got)
+		t.Errorf("audit records of the accepted loss = %s, want [admin/ana 20 a disk failed]", got)
 	}
 
 	if used := w.source.Load().FeaturesInUse(); len(used) != len(before) {
-		t.Errorf("it ends the way back to 0.2: %v", used)
+		t.Errorf("features in use = %v, want them unchanged so that a rollback to 0.2 stays possible", used)
 	}
 }

@@ -79,7 +79,7 @@ func TestStaleBaseIsAcceptedOnlyAfterChangesFromTheSameExport(t *testing.T) {
 		if tc.conflict != "" {
 			wantKind(t, name, err, fault.Conflict, tc.conflict)
 		} else if err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Apply returned error %v, want nil", name, err)
 		}
 	}
 

@@ -52,7 +52,7 @@ func (w *crowd) together(calls int, call func(i int) error) []error {
 	}
 
 	begun.Wait()
-	w.eventually("all answers", func() bool {
+	w.eventually("all concurrent calls have returned", func() bool {
 		for range 10 {
 			w.allNodesReport()
 			w.round(true)
@@ -83,7 +83,7 @@ func (w *crowd) rotateSessionKeys() int {
 	w.settle()
 	for _, j := range w.proxies {
 		if k := w.view().Keyring.ActiveSessionKey(j.id()); !public(j.session).Equal(ed25519.PublicKey(k.PublicKey)) {
-			w.t.Fatalf("%s still signs", k.KID)
+			w.t.Fatalf("the old session key %s is still active, want the new key", k.KID)
 		}
 	}
 	return commits()
@@ -95,10 +95,10 @@ func TestSessionKeysOfALargeMeshShareCommits(t *testing.T) {
 
 	w := newCrowd(t, 200, 1)
 	if commits := w.rotateSessionKeys(); commits > len(w.proxies)/4 {
-		t.Errorf("%d commits", commits)
+		t.Errorf("the rotation took %d commits, want at most a quarter of the %d proxies", commits, len(w.proxies))
 	}
 	if got := w.auditLog.with(audit.KindRotation, "to", "active"); len(got) != len(w.proxies) {
-		t.Errorf("%d keys have an audit record", len(got))
+		t.Errorf("%d key activations have an audit record, want %d", len(got), len(w.proxies))
 	}
 
 	commits := w.countCommits()
@@ -107,7 +107,8 @@ func TestSessionKeysOfALargeMeshShareCommits(t *testing.T) {
 		w.settle()
 	}
 	if keys := w.view().Keyring.SigningKeysOf(w.proxies[0].id()); len(keys) != 1 || commits() > len(w.proxies)/4 {
-		t.Errorf("after two days and %d commits, a node has %d keys", commits(), len(keys))
+		t.Errorf("after two days: %d commits and %d keys left for a node; want at most one commit per four proxies, and 1 key",
+			commits(), len(keys))
 	}
 }
 
@@ -127,11 +128,11 @@ func TestRenewalsOfALargeMeshShareCommits(t *testing.T) {
 
 	for i, j := range w.proxies[:40] {
 		if renewed := w.node(j).CertExpiresAt.Equal(w.clock.now().Add(keyring.NodeCertLife)); renewed != (i > 0) {
-			t.Errorf("node %d is renewed: %v", i, renewed)
+			t.Errorf("node %d renewed = %v, want every node but node 0 renewed", i, renewed)
 		}
 	}
 	if commits() > 20 {
-		t.Errorf("%d commits", commits())
+		t.Errorf("40 renewals took %d commits, want at most 20", commits())
 	}
 
 	// Urgent changes, such as renewing an expired certificate, do not wait for the next batch.
@@ -166,13 +167,13 @@ func TestAChangeThatFailsLeavesItsBatchAlone(t *testing.T) {
 	for i, bad := range []txn.Routine{put("fails", action.Expiry, errors.New("no")), put("unexplained", 0, nil), unknown} {
 		must.Do(t, w.ActSoon(t.Context(), []txn.Routine{put(fmt.Sprint(i), action.Expiry, nil), bad}))
 		if err := w.CommitBatches(t.Context(), w.view()); err == nil {
-			t.Errorf("%s: no error", bad.What)
+			t.Errorf("%s: CommitBatches returned nil, want an error", bad.What)
 		}
 	}
 
 	entries, _, err := w.engine.List(t.Context(), "test/")
 	if err != nil || len(entries) != 3 || entries[2].Key != "test/2" {
-		t.Errorf("the state has %v: %v", entries, err)
+		t.Errorf("stored entries = %v (error %v), want only the 3 valid changes", entries, err)
 	}
 
 	ctx, cancel := context.WithCancel(t.Context())
@@ -208,7 +209,8 @@ func TestBatchesThatFollowEachOtherShareTheDeletionOfTheirAuditRecords(t *testin
 	must.Do(t, err)
 	if records := w.auditLog.with(audit.KindRotation, "kid", "test"); commits() != 4 || len(pending) > 0 ||
 		len(records) != 3 {
-		t.Errorf("%d commits, %d records, %d still pending", commits(), len(records), len(pending))
+		t.Errorf("got %d commits, %d audit records and %d pending records; want 4, 3 and 0",
+			commits(), len(records), len(pending))
 	}
 }
 
@@ -227,12 +229,13 @@ func TestEachSigningKeyHasItsOwnRollout(t *testing.T) {
 	for i, whole := range w.OfSigningKeys(keys, false) {
 		want, short := w.Rollout(keys[i].Revision), summary[i].Rollout
 		if !proto.Equal(whole.Rollout, want) {
-			t.Errorf("%v, want %v", whole.Rollout, want)
+			t.Errorf("rollout of the signing key = %v, want %v", whole.Rollout, want)
 		}
 		own := slices.ContainsFunc(short.Behind, func(n *iapmeshv1.NodeBehind) bool { return n.NodeId == keys[i].Node })
 		if len(short.Behind) > 6 || len(short.Behind)+int(short.MoreBehind) != len(want.Behind) ||
 			own != (keys[i].State == keyring.SigningAnnounced) {
-			t.Errorf("the summary of a key that is %s: %v", keys[i].State, short)
+			t.Errorf("rollout summary of a key that is %s = %v; want at most 6 nodes listed, the rest counted, and the key's own node listed only for an announced key",
+				keys[i].State, short)
 		}
 	}
 }

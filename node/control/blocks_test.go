@@ -20,7 +20,7 @@ func TestLiftingTheBlockOfAServiceRevivesNoToken(t *testing.T) {
 	ring := w.view().Keyring
 	if ring.RevokedService("service/ci", blocked) == nil ||
 		ring.RevokedService("service/ci", blocked.Add(10*keyring.Skew)) != nil {
-		t.Error("want that older tokens are refused, and later ones are not")
+		t.Error("after the lift, want tokens from before the block refused and later tokens accepted")
 	}
 }
 
@@ -41,17 +41,17 @@ func TestApplyWarnsOfBlocksUnderAnotherProviderName(t *testing.T) {
 	warns("old", same.URL)
 	must.Do(t, second(w.revoke(user, "old/eve", true)))
 	if !warns("new", same.URL) || warns("unrelated", other.URL) {
-		t.Error("want a warning for the same issuer, and none for another")
+		t.Error("wrong warnings about the block of old/eve, want one for a provider with the same issuer and none for another issuer")
 	}
 
 	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "old/eve")))
 	if warns("after-lift", same.URL) {
-		t.Error("a warning about a lifted block")
+		t.Error("Apply warns about a block that was lifted, want no warning")
 	}
 
 	must.Do(t, second(w.revoke(user, "old/eve", false)))
 	if !warns("after-revocation", same.URL) {
-		t.Error("no warning about a revocation that follows a lift")
+		t.Error("Apply does not warn about a revocation that follows a lift, want a warning")
 	}
 }
 
@@ -68,6 +68,6 @@ func TestRenameWarnsThatBlocksStayWithTheOldName(t *testing.T) {
 	must.Do(t, err)
 
 	if said := strings.Join(applied.Warnings, "\n"); !strings.Contains(said, "iapmesh revoke user service/new --block") {
-		t.Errorf("warnings: %q", said)
+		t.Errorf("warnings = %q, want the command that blocks service/new", said)
 	}
 }

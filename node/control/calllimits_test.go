@@ -38,7 +38,7 @@ func TestEveryCallOfANodeHasItsBound(t *testing.T) {
 		calls = append(calls, "MeshService/"+s.StreamName)
 	}
 	if len(calls) < 12 {
-		t.Errorf("only %d calls: %v", len(calls), calls)
+		t.Errorf("found only %d RPCs, want at least 12: %v", len(calls), calls)
 	}
 
 	for _, name := range calls {
@@ -66,7 +66,7 @@ func TestSearchesDoNotUseUpTheLimitForRecordings(t *testing.T) {
 	wantKind(t, "a flood of searches", fault.FromStatus(err), fault.Exhausted, "too often")
 
 	if err := w.call("n-1", "ReadingService/RecordReading", nil); err != nil {
-		t.Errorf("an owner cannot read a recording: %v", err)
+		t.Errorf("RecordReading after a flood of searches: got error %v, want nil", err)
 	}
 }
 
@@ -78,7 +78,7 @@ func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 		name = "MeshService/" + name
 		for range 1000 { // an honest node retries failed calls, so they must not count
 			if err := w.call("n-1", name, errors.New("no leader")); fault.Is(err, fault.Exhausted) {
-				t.Fatalf("%s: a call that failed counts: %v", name, err)
+				t.Fatalf("%s: failed calls count against the limit, want them not to: %v", name, err)
 			}
 		}
 
@@ -89,10 +89,10 @@ func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 		}
 		wantKind(t, name, err, fault.Exhausted, "too often: retry in ")
 		if taken < 20 {
-			t.Errorf("%s: only %d calls were taken", name, taken)
+			t.Errorf("%s: only %d calls were accepted before the limit, want at least 20", name, taken)
 		}
 		if err := w.call("n-2", name, nil); err != nil {
-			t.Errorf("%s: another node is refused, too: %v", name, err)
+			t.Errorf("%s from another node: got error %v, want nil because limits are per node", name, err)
 		}
 	}
 
@@ -114,17 +114,17 @@ func TestANodeEndsItsUsersSessions(t *testing.T) {
 	must.Do(t, end(w.firstNode, "sid-1", "token sid-1 okta/ana"))
 	revocation := w.view().Keyring.Revoked("sid-1", "okta/ana", w.view().Revision)
 	if revocation == nil {
-		t.Fatal("the session goes on")
+		t.Fatal("the session is not revoked after EndSession, want a revocation")
 	}
 	if left := revocation.ExpiresAt.Sub(w.clock.now()); left < 2*keyring.SessionTokenLife ||
 		left > 3*keyring.SessionTokenLife {
-		t.Errorf("it is refused for %s", left)
+		t.Errorf("the revocation lasts %s, want 2 to 3 times SessionTokenLife", left)
 	}
 
 	// The recorded user comes from the token, not from the node's request.
 	if rs := w.auditLog.with(audit.KindRevocation, "value", "sid-1"); len(rs) != 1 ||
 		rs[0].Actor.Subject != "node/"+w.firstNode.id() || rs[0].Detail["user"] != "okta/ana" {
-		t.Errorf("records: %+v", rs)
+		t.Errorf("revocation records = %+v, want one by the node, for the user okta/ana", rs)
 	}
 	wantKind(t, "a node that is no proxy", end(collector, "sid-2", "token sid-2 okta/ana"), fault.Denied,
 		"not a proxy")
@@ -135,7 +135,7 @@ func TestANodeEndsItsUsersSessions(t *testing.T) {
 		must.Do(t, end(w.firstNode, session, token)) // repeating the call changes nothing
 		if rs := w.auditLog.with(audit.KindRevocation, "value", session); len(rs) != 1 ||
 			rs[0].Detail["user"] != "" || rs[0].Detail["reason"] == "signed out" {
-			t.Errorf("%s: %+v", session, rs)
+			t.Errorf("records for session %s = %+v, want one that names no user and does not say \"signed out\"", session, rs)
 		}
 	}
 }

@@ -50,19 +50,20 @@ func TestAWrongClockWritesNothing(t *testing.T) {
 	w.clock.advance(-3 * time.Hour)
 	right := w.clock.now()
 	if at, err := write("nobody-compares"); err != nil || at.Sub(right) < 3*time.Hour {
-		t.Errorf("written at %s, %v: before the last record", at, err)
+		t.Errorf("without reports from other nodes, the write got time %s and error %v; want a time no earlier than the last record's",
+			at, err)
 	}
 
 	for _, j := range others {
 		w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Clock: timestamppb.New(right)})
 	}
 	if at, err := write("the-others-agree"); err != nil || at.Sub(right).Abs() > time.Minute {
-		t.Errorf("written at %s, %v, want %s", at, err, right)
+		t.Errorf("when the other nodes agree with the clock, the write got time %s and error %v; want %s", at, err, right)
 	}
 
 	w.clock.advance(-3 * time.Hour)
 	_, err = write("the-others-disagree")
 	if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), "3h0m0s behind") {
-		t.Errorf("written by a wrong clock: %v", err)
+		t.Errorf("write with a clock that is 3 hours behind: got error %v, want Unavailable", err)
 	}
 }

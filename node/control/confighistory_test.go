@@ -107,7 +107,7 @@ func (w *historyWorld) restoreSnapshot(restore func() error) store.Revision {
 
 	latest := w.list().Changes[0]
 	if !latest.Restore || latest.By != "" || latest.Reason != "" {
-		w.t.Fatalf("the restore is listed as %v", latest)
+		w.t.Fatalf("the newest history entry = %v, want a restore without an author or reason", latest)
 	}
 	return state.RevisionOf(latest.Revision)
 }
@@ -156,7 +156,7 @@ func TestHistoryMatchesTheAuditRecord(t *testing.T) {
 	page := w.list()
 	w.wantHistory(page.Changes, undone, applied.Revision)
 	if by := confighistory.Author(page.Changes[1]); by != "ana@example.com (okta/00u1)" || page.EndsAt != nil {
-		t.Errorf("the author is %q, and the history ends at %v", by, page.EndsAt)
+		t.Errorf("author = %q and EndsAt = %v, want \"ana@example.com (okta/00u1)\" and nil", by, page.EndsAt)
 	}
 
 	for i, reason := range []string{"undo " + applied.Revision.String() + ": a mistake", "ticket 7"} {
@@ -164,7 +164,8 @@ func TestHistoryMatchesTheAuditRecord(t *testing.T) {
 		if change.Reason != reason || len(records) == 0 ||
 			records[0].Detail["revision"] != state.RevisionOf(change.Revision).String() ||
 			records[0].Detail["manifest"] != fmt.Sprintf("%x", change.DigestAfter) {
-			t.Errorf("the change %v has the audit records %+v", change, records)
+			t.Errorf("change %v has the audit records %+v, want one with the same reason, revision and manifest digest",
+				change, records)
 		}
 	}
 }
@@ -186,7 +187,7 @@ func TestHistoryPagesAreStableAndFiltered(t *testing.T) {
 		w.set(titledRoute("a", "between two pages"))
 	}
 	if req.Before != nil {
-		t.Errorf("the last page continues at %v", req.Before)
+		t.Errorf("NextBefore of the last page = %v, want nil", req.Before)
 	}
 
 	var names []string
@@ -196,11 +197,11 @@ func TestHistoryPagesAreStableAndFiltered(t *testing.T) {
 	large := w.set(zones(names...))
 	listed := w.list().Changes[0]
 	if len(listed.Resources) != 100 || listed.ResourceCount != 101 {
-		t.Errorf("%d of %d resources are listed", len(listed.Resources), listed.ResourceCount)
+		t.Errorf("the summary lists %d of %d resources, want 100 of 101", len(listed.Resources), listed.ResourceCount)
 	}
 	wantKind(t, "reverse a summary", second(confighistory.Reverse(listed, "")), fault.Internal, "without")
 	if deleted := must.Get(w.reverse(large)).Request.Delete; len(deleted) != 101 {
-		t.Errorf("the undo deletes %d resources", len(deleted))
+		t.Errorf("the undo deletes %d resources, want 101", len(deleted))
 	}
 }
 
@@ -298,7 +299,7 @@ func TestHistoryShowsRestores(t *testing.T) {
 	page := w.list()
 	w.wantHistory(page.Changes, refilled, emptied, undone, restored, b, a)
 	if !bytes.Equal(w.digest(), digestOfB) || page.EndsAt != nil {
-		t.Errorf("the digest is %x, want %x; the history ends at %v", w.digest(), digestOfB, page.EndsAt)
+		t.Errorf("digest = %x, want %x; EndsAt = %v, want nil", w.digest(), digestOfB, page.EndsAt)
 	}
 }
 
@@ -394,7 +395,7 @@ func TestUndoNeitherLeaksLosesNorRestoresAPrivateKey(t *testing.T) {
 			resp := must.Get(w.service.GetConfigChange(txn.WithRole(t.Context(), role),
 				&iapmeshv1.GetConfigChangeRequest{Revision: state.RevisionProto(at)}))
 			if text := resp.String(); strings.Contains(text, "SECRET") || !strings.Contains(text, "private key") {
-				t.Errorf("%s gets %s", role, text)
+				t.Errorf("GetConfigChange as %s = %s, want the private key replaced by a placeholder", role, text)
 			}
 		}
 		wantKind(t, "undo", second(w.reverse(at)), fault.Invalid, "Route/r contains a private key")
@@ -429,7 +430,7 @@ func TestUndoRestoresNoSecretKeyOrRevocation(t *testing.T) {
 
 	undo := must.Get(w.reverse(at))
 	if len(undo.Warnings) != 1 || !strings.Contains(undo.Warnings[0], "Service/ci is created again") {
-		t.Errorf("the warnings are %q", undo.Warnings)
+		t.Errorf("undo warnings = %q, want one that Service/ci is created again", undo.Warnings)
 	}
 	w.send(undo.Request)
 
@@ -460,7 +461,7 @@ func TestUndoWarnsAboutTerraformAndKeepsTheOwner(t *testing.T) {
 	wantWarning(updated, "Route/r")
 	w.undo(updated)
 	if e := must.Get(w.Resources(t.Context(), "", "")).Manifest.Entries[0]; e.Owner != "state" {
-		t.Errorf("after the undo, the manifest has %v", e)
+		t.Errorf("manifest entry after the undo = %v, want the owner \"state\" kept", e)
 	}
 
 	unowned := apply(t, zones("z")) // as the provider of release 0.4 writes it

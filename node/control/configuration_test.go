@@ -77,7 +77,7 @@ func TestApplyAndDelete(t *testing.T) {
 	wantActions(t, "dry run", dry.Changes, "create Route/app", "create Zone/inner")
 	if w.view().Revision != before || w.blobs() != 0 ||
 		len(w.auditLog.with(audit.KindAdmin, "action", "apply")) != 0 {
-		t.Error("a dry run wrote something")
+		t.Error("the dry run wrote to the state or the audit log, want no writes")
 	}
 
 	req.DryRun = false
@@ -86,11 +86,12 @@ func TestApplyAndDelete(t *testing.T) {
 	v := w.view()
 	if done.Digest != dry.Digest || v.Config.Digest != done.Digest || v.Config.Match("app.example.com",
 		"/") == nil || w.source.Problem() != "" || after(done.Revision, v.Revision) {
-		t.Errorf("applied %x at %v, the view has %x at %v", done.Digest, done.Revision, v.Config.Digest, v.Revision)
+		t.Errorf("Apply returned digest %x at revision %v, and the view has %x at %v; want the view to serve the applied configuration",
+			done.Digest, done.Revision, v.Config.Digest, v.Revision)
 	}
 	if rs := w.auditLog.with(audit.KindAdmin, "changes", "create Route/app, create Zone/inner"); len(rs) != 1 ||
 		rs[0].Actor.Subject != "admin/ana" {
-		t.Errorf("records: %+v", rs)
+		t.Errorf("apply records = %+v, want one by admin/ana", rs)
 	}
 
 	at := w.view().Revision
@@ -98,7 +99,7 @@ func TestApplyAndDelete(t *testing.T) {
 	must.Do(t, err)
 	wantActions(t, "again", same.Changes, "unchanged Route/app", "unchanged Zone/inner")
 	if w.view().Revision != at {
-		t.Error("what is unchanged was written")
+		t.Error("applying unchanged resources wrote a new revision, want none")
 	}
 
 	_, err = w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Zone", Name: "inner"})
@@ -109,7 +110,7 @@ func TestApplyAndDelete(t *testing.T) {
 	must.Do(t, err)
 	wantActions(t, "delete", gone.Changes, "delete Route/app")
 	if w.view().Config.Match("app.example.com", "/") != nil {
-		t.Error("the route is still served")
+		t.Error("the deleted route is still served")
 	}
 }
 
@@ -153,7 +154,7 @@ func TestARefusedApplyWritesNothing(t *testing.T) {
 		_, err := w.Apply(t.Context(), "admin/ana", tc.req)
 		wantKind(t, what, err, tc.kind, tc.says)
 		if w.view().Revision != at || w.blobs() != blobs {
-			t.Errorf("%s: something was written", what)
+			t.Errorf("%s: the rejected Apply wrote to the state, want no writes", what)
 		}
 	}
 
@@ -186,7 +187,8 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 	_, err := w.Apply(t.Context(), "admin/ana", req)
 	wantKind(t, "the manifest's commit fails", err, fault.Unavailable, "the last commit")
 	if w.view().Config.Digest != empty || w.blobs() != n {
-		t.Errorf("configuration %x, %d blobs", w.view().Config.Digest, w.blobs())
+		t.Errorf("after the failed commit: configuration digest %x and %d blobs, want the empty configuration and 450 blobs",
+			w.view().Config.Digest, w.blobs())
 	}
 
 	w.engine.setSpoil(nil)
@@ -195,7 +197,7 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 	got, err := w.Resources(t.Context(), "", "")
 	must.Do(t, err)
 	if len(got.Resources) != n || len(got.Hashes) != n || string(got.ManifestDigest) != string(done.Digest[:]) {
-		t.Errorf("%d resources", len(got.Resources))
+		t.Errorf("Resources returned %d resources, want 450 with their hashes and the applied digest", len(got.Resources))
 	}
 
 	_, err = w.Resources(t.Context(), "Zone", "none")
@@ -219,7 +221,7 @@ func TestRacingApplies(t *testing.T) {
 	got, err := w.Resources(t.Context(), "Zone", "")
 	must.Do(t, err)
 	if len(got.Resources) != cap(errs) {
-		t.Errorf("%d of %d are there", len(got.Resources), cap(errs))
+		t.Errorf("stored zones = %d, want %d", len(got.Resources), cap(errs))
 	}
 }
 
@@ -245,7 +247,7 @@ func TestASecretIsNeverReadBack(t *testing.T) {
 	for _, text := range []string{status.String(), resources.String(), stored.String(),
 		fmt.Sprintf("%+v", w.auditLog.with(audit.KindAdmin, "name", "okta")[0])} {
 		if strings.Contains(text, canary) {
-			t.Errorf("it is in %.200s", text)
+			t.Errorf("the secret's value appears in plaintext in: %.200s", text)
 		}
 	}
 }

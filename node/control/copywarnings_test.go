@@ -29,7 +29,7 @@ func TestTheStatusSaysWhenRecordsHaveOneCopy(t *testing.T) {
 			}
 		}
 		if !slices.EqualFunc(got, want, strings.HasPrefix) || len(strings.Join(got, "")) > 500 {
-			t.Errorf("%s: %q, want %q", when, got, want)
+			t.Errorf("%s: replication warnings = %q, want the prefixes %q and at most 500 bytes", when, got, want)
 		}
 	}
 

@@ -54,32 +54,35 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 	must.Do(t, err)
 	next := w.view().Keyring.Authorities[serial]
 	if w.authorities() != "active prepared " || next.Revision != at {
-		t.Fatalf("%sat %s, the record %s", w.authorities(), at, next.Revision)
+		t.Fatalf("CA states = %q after the rotation at revision %s, and the new CA has revision %s; want \"active prepared \" and equal revisions",
+			w.authorities(), at, next.Revision)
 	}
 
 	_, _, err = w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	wantKind(t, "a second one meanwhile", err, fault.Conflict, "was prepared at")
 	if chain := w.certificate(web); len(chain) != 4 || !w.view().Keyring.ActiveAuthority().Signed(chain[0]) {
-		t.Errorf("while it is prepared: a chain of %d", len(chain))
+		t.Errorf("while the next CA is prepared, the chain has %d certificates; want 4, with the leaf signed by the active CA",
+			len(chain))
 	}
 
 	w.allNodesReport(web) // web-1 is live, but has not acknowledged the new CA
 	w.settled()
 	if got := w.authorities(); got != "active prepared " {
-		t.Fatalf("%s, though a live node has not acknowledged", got)
+		t.Fatalf("CA states = %q, want \"active prepared \" while a live node has not acknowledged the new CA", got)
 	}
 
-	w.eventually("the next to issue",
+	w.eventually("the next CA is active",
 		func() bool { w.allNodesReport(); return w.authorities() == "retired active " })
 
 	chain := w.certificate(web)
 	if !next.Signed(chain[0]) || len(chain) != 4 {
-		t.Errorf("a chain of %d after the rotation", len(chain))
+		t.Errorf("after the rotation, the chain has %d certificates; want 4, with the leaf signed by the new CA",
+			len(chain))
 	}
 	newPin := keyring.Pin(next.Certificate)
 	for name, pin := range map[string][32]byte{"old": w.pin, "new": newPin} {
 		if _, err := keyring.VerifyPinnedNode(chain, pin, w.clock.now()); err != nil {
-			t.Errorf("a new certificate by the %s pin: %v", name, err)
+			t.Errorf("verify a new certificate with the %s pin: %v", name, err)
 		}
 	}
 
@@ -91,7 +94,7 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 		stale = append(stale, c)
 	}
 	if _, err := keyring.VerifyPinnedNode(stale, newPin, w.clock.now()); err != nil {
-		t.Errorf("an old certificate by the new pin: %v", err)
+		t.Errorf("verify an old certificate with the new pin: %v", err)
 	}
 
 	for _, action := range []string{"ca.prepare", "ca.activate"} {
@@ -114,27 +117,27 @@ func TestAnAuthorityIsForgottenOnceNothingHangsOnIt(t *testing.T) {
 
 	_, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	must.Do(t, err)
-	w.eventually("the next to issue",
+	w.eventually("the next CA is active",
 		func() bool { w.allNodesReport(); return w.authorities() == "retired active " })
 	if holds := keyring.Holds(*w.view().Keyring.Authorities[first], w.view().Keyring.Contents,
 		w.clock.now()); len(holds) != 3 {
-		t.Errorf("kept by %v, want the founder, the administrator and the bootstrap key", holds)
+		t.Errorf("the retired CA is held by %v, want the first node, the administrator and the bootstrap key", holds)
 	}
 
 	w.clock.advance(48 * time.Hour) // the node certificate and the key have expired, but not the administrator's certificate
 	w.certificate(w.firstNode)
 	w.settled()
 	if got := w.authorities(); got != "retired active " {
-		t.Fatal(got)
+		t.Fatalf("CA states = %q, want \"retired active \" while the administrator depends on the old CA", got)
 	}
 
 	w.clock.advance(89 * 24 * time.Hour)
-	w.eventually("it to be forgotten", func() bool { w.allNodesReport(); return w.authorities() == "active " })
+	w.eventually("the retired CA is pruned", func() bool { w.allNodesReport(); return w.authorities() == "active " })
 	if v := w.view().Keyring; v.Secrets[keyring.GroupControl+"/ca-"+first] != nil ||
 		len(v.ActiveAuthority().CrossCertificates) != 0 {
-		t.Error("its private key or its signature is still there")
+		t.Error("the pruned CA's private key or cross-certificate is still stored, want both deleted")
 	}
-	w.eventually("the record",
+	w.eventually("the audit log has the ca.prune record",
 		func() bool { return len(w.auditLog.with(audit.KindRotation, "action", "ca.prune")) == 1 })
 }
 
@@ -152,7 +155,7 @@ func TestAFourthRotationIsRefused(t *testing.T) {
 		w.clock.advance(24 * time.Hour)
 		_, _, err = w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 		must.Do(t, err)
-		w.eventually("the next to issue", func() bool {
+		w.eventually("the next CA is active", func() bool {
 			w.allNodesReport()
 			return w.view().Keyring.ActiveAuthority() != nil && len(w.view().Keyring.Authorities) == n+2 &&
 				!bytes.Contains([]byte(w.authorities()), []byte("prepared"))
@@ -169,18 +172,18 @@ func TestTheCARotatesBySchedule(t *testing.T) {
 	w.clock.advance(23 * time.Hour)
 	w.settled()
 	if got := w.authorities(); got != "active " {
-		t.Fatalf("%s before its time", got)
+		t.Fatalf("CA states = %q before the rotation is due, want \"active \"", got)
 	}
 
 	w.clock.advance(time.Hour)
-	w.eventually("the next to issue",
+	w.eventually("the next CA is active",
 		func() bool { w.allNodesReport(); return w.authorities() == "retired active " })
 
 	w.settings("ca_rotation: 0s")
 	w.clock.advance(48 * time.Hour)
 	w.settled()
 	if got := w.authorities(); got != "retired active " {
-		t.Fatalf("%s without a schedule", got)
+		t.Fatalf("CA states = %q with the schedule off, want \"retired active \" (no further rotation)", got)
 	}
 }
 
@@ -217,21 +220,22 @@ func TestAnAudiencesKeyIsReplacedAndItsSecretsStay(t *testing.T) {
 				continue
 			}
 			if _, err := seal.OpenSecret(oldKey, *s); err == nil || s.Version != before.Version+1 {
-				t.Errorf("%s: secret %s opens by the old key, or is of version %d", name, s.Name, s.Version)
+				t.Errorf("%s: secret %s opens with the old key or has the wrong version %d, want it re-encrypted with the new key",
+					name, s.Name, s.Version)
 			}
 		}
 
 		if got := w.secret(web, keyring.UserSecret("idp")); string(got) != "s3cret" {
-			t.Errorf("%s: the client secret is %q", name, got)
+			t.Errorf("%s: the user secret = %q, want \"s3cret\"", name, got)
 		}
 		if !bytes.Equal(handoff, w.secret(web, keyring.SecretHandoff)) {
-			t.Errorf("%s: the hand-off key is another, though nobody left", name)
+			t.Errorf("%s: the hand-off key changed, want it kept because no node left", name)
 		}
 	}
 
 	_, err := w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", "nobody")
 	wantKind(t, "a recipient group that is not there", err, fault.NotFound, "nobody")
-	w.eventually("a record of both", func() bool { // the leader records a scheduled rotation after the commit
+	w.eventually("both rotations are in the audit log", func() bool { // the leader records a scheduled rotation after the commit
 		records := 0
 		for _, r := range w.auditLog.with(audit.KindRotation, "action", "group.rotate") {
 			if r.Detail["group"] == keyring.GroupProxies {
@@ -259,7 +263,7 @@ func TestWhoeverIsQuarantinedOpensNothingThatIsWrittenFromThenOn(t *testing.T) {
 	assert := keyring.AssertionGroup("eu-west", "")
 	for _, name := range []string{keyring.GroupProxies, keyring.GroupGossip, assert} {
 		if !w.opens(gone, name) {
-			t.Fatalf("it is no member of %s", name)
+			t.Fatalf("the node is not a member of %s before its quarantine, want it to be", name)
 		}
 	}
 
@@ -268,16 +272,16 @@ func TestWhoeverIsQuarantinedOpensNothingThatIsWrittenFromThenOn(t *testing.T) {
 		Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE, Reason: "leaked"})
 	must.Do(t, err)
 	if state := w.node(gone).State; state != keyring.NodeQuarantined {
-		t.Fatalf("it is %s", state)
+		t.Fatalf("node state = %s, want quarantined", state)
 	}
 
 	for _, name := range []string{keyring.GroupProxies, keyring.GroupGossip, assert} {
 		w.eventually(name+" without it", func() bool { return !w.opens(gone, name) && w.opens(stays, name) })
 	}
 	if bytes.Equal(handoff, w.secret(stays, keyring.SecretHandoff)) {
-		t.Error("the hand-off key that it knows is still in use")
+		t.Error("the hand-off key that the quarantined node knows is still in use, want it replaced")
 	}
-	w.eventually("a gossip key that it does not know", func() bool {
+	w.eventually("the gossip ring has only a key that the quarantined node does not know", func() bool {
 		w.allNodesReport()
 		now := w.ring(stays)
 		return len(now) == 1 && !bytes.Equal(now[0], ring[0])

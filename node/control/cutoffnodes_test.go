@@ -80,11 +80,11 @@ func TestGossipTellsCutOffFromDown(t *testing.T) {
 		must.Do(t, err)
 		i := slices.IndexFunc(status.Warnings, func(w *iapmeshv1.Warning) bool { return w.Subject == silent.ID })
 		if i < 0 {
-			t.Fatalf("%s: no warning in %v", tc.name, status.Warnings)
+			t.Fatalf("%s: no warning about the silent node in %v", tc.name, status.Warnings)
 		}
 		if got := status.Warnings[i]; !strings.Contains(got.Text, tc.want) || got.CutOff != (tc.want == cutOff) ||
 			got.Kind != iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN || got.Code != "node_down" {
-			t.Errorf("%s: got %v, want %q", tc.name, got, tc.want)
+			t.Errorf("%s: warning = %v, want a node_down warning containing %q", tc.name, got, tc.want)
 		}
 	}
 }
@@ -147,7 +147,7 @@ func TestGossipWarningNamesTheNodeAtFault(t *testing.T) {
 			return w.gossipReport(n, isolated...)
 		})
 		if len(got) == 0 || !strings.Contains(got[len(got)-1].Text, tc.want) {
-			t.Errorf("%s: got %v, want %q", name, got, tc.want)
+			t.Errorf("%s: gossip warnings = %v, want the last to contain %q", name, got, tc.want)
 		}
 	}
 }
@@ -198,7 +198,7 @@ func TestDuplicateAddressWarnings(t *testing.T) {
 		})
 		if (len(got) == 0) != (tc.want == "") ||
 			len(got) > 0 && (got[0].Text != tc.want || got[0].Code != diag.WarnDuplicateAddress) {
-			t.Errorf("%s: got %v, want %q", name, got, tc.want)
+			t.Errorf("%s: warnings = %v, want %q (empty means none)", name, got, tc.want)
 		}
 	}
 }

@@ -16,13 +16,13 @@ func TestRollbackOfControlNodeOutdatesOfflineBindings(t *testing.T) {
 	w.runs(w.firstNode, feature.All().Names())
 	before := confirmNow()
 	if !offline.Tracked(w.view(), before) {
-		t.Fatal("a sign-in is not tracked although all control nodes write cutoffs")
+		t.Fatal("a sign-in is not tracked although all control nodes write cutoffs, want it tracked")
 	}
 
 	w.runs(w.firstNode, feature.All().Of("0.4"))
 	during := confirmNow()
 	if offline.Tracked(w.view(), before) || offline.Tracked(w.view(), during) {
-		t.Error("a sign-in is tracked while a node of 0.4 can lead")
+		t.Error("a sign-in is tracked while a node of release 0.4 can become the leader, want it untracked")
 	}
 
 	w.runs(w.firstNode, feature.All().Names())

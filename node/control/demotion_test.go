@@ -40,7 +40,7 @@ func startVoters(t *testing.T, others int) *votersWorld {
 		w.others = append(w.others, w.joined(w.boot, fmt.Sprint("c", i), fmt.Sprint("r", i), iapmeshv1.Role_ROLE_CONTROL))
 	}
 
-	w.eventually("that all vote", func() bool {
+	w.eventually("all control nodes are voters", func() bool {
 		w.pass(time.Second)
 		return w.voters() == others+1
 	})
@@ -66,7 +66,7 @@ func TestFiveControlNodesBecomeOne(t *testing.T) {
 		"leave": func(w *votersWorld, j *joiner) error {
 			_, err := w.server(as(j), nil).Leave(w.t.Context(), &iapmeshv1.LeaveRequest{})
 			if w.voters()%2 == 0 {
-				w.t.Errorf("leave has returned while %d vote", w.voters())
+				w.t.Errorf("Leave returned with %d voters, want an odd number", w.voters())
 			}
 			return err
 		},
@@ -80,7 +80,7 @@ func TestFiveControlNodesBecomeOne(t *testing.T) {
 			t.Parallel()
 			w := startVoters(t, 4)
 			for i, want := range []int{3, 3, 1, 1} {
-				w.eventually("that the call is not to be repeated", func() bool {
+				w.eventually("the removal succeeds instead of asking for a retry", func() bool {
 					err := remove(w, w.others[i])
 					if !fault.Is(err, fault.Unavailable) {
 						must.Do(t, err)
@@ -106,7 +106,7 @@ func TestADeadControlNodeDoesNotKeepTheVote(t *testing.T) {
 
 	must.Do(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
 	if _, voter := w.members.votes(dead); voter || w.voters() != 3 {
-		t.Errorf("%d vote; the dead one: %t", w.voters(), voter)
+		t.Errorf("voters = %d and the dead node votes = %t, want 3 and false", w.voters(), voter)
 	}
 }
 
@@ -121,6 +121,6 @@ func TestTheVoteDoesNotMoveToANodeThatHasJustStopped(t *testing.T) {
 	_, err := w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{})
 	wantKind(t, "a transfer", err, fault.Conflict, "cannot become a voter: it is not responding")
 	if w.voters() != 1 {
-		t.Errorf("%d vote", w.voters())
+		t.Errorf("voters = %d, want 1", w.voters())
 	}
 }

@@ -58,11 +58,11 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 
 	if ring().Blocked("okta/eve") == nil || ring().Revocations[keyring.RevokeSession]["sid-1"] == nil ||
 		w.node(px).State != keyring.NodeRevoked || w.key(unused.ID()).State != keyring.KeyRevoked {
-		t.Error("not all of it is revoked")
+		t.Error("not all denials were applied, want the user blocked and the session, node and key revoked")
 	}
 	if records := w.auditLog.with(audit.KindRevocation, "value", "okta/eve"); len(records) != 1 ||
 		records[0].Actor.Subject != "admin/ana" || records[0].Detail["signed_at"] == "" {
-		t.Errorf("records of it: %+v", records)
+		t.Errorf("revocation records for okta/eve = %+v, want one by admin/ana with signed_at", records)
 	}
 
 	w.clock.advance(time.Minute)
@@ -70,18 +70,18 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 	for _, raw := range [][]byte{eve, kept} {
 		must.Do(t, w.Provision.CommitDenial(t.Context(), raw))
 		if ring().Blocked("okta/eve") != nil {
-			t.Fatal("a denial from before the lift has blocked her anew")
+			t.Fatal("a denial signed before the lift blocked the user again, want it ignored")
 		}
 	}
 
 	w.clock.advance(2 * keyring.Skew)
 	must.Do(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", block)))
 	if ring().Blocked("okta/eve") == nil {
-		t.Error("a denial from after the lift does not count")
+		t.Error("a denial signed after the lift did not block the user, want a block")
 	}
 
 	w.clock.advance(keyring.DenialLife + time.Hour)
-	w.eventually("lifts to be forgotten that no denial can be older than",
+	w.eventually("lifts older than any valid denial are forgotten",
 		func() bool { return len(ring().Lifted) == 0 })
 }
 
@@ -152,7 +152,7 @@ func TestSignedDenialsThatDoNotCount(t *testing.T) {
 	}
 
 	if w.view().Keyring.Revocations[keyring.RevokeSubject]["okta/eve"] != nil {
-		t.Error("one of them counted")
+		t.Error("a rejected denial revoked okta/eve, want no revocation")
 	}
 
 	late := w.signedDenial(bobKey, keyring.DenyAdmin, ana, nil)

@@ -72,13 +72,13 @@ func TestRevocationOfADevice(t *testing.T) {
 	must.Do(t, err)
 	if !w.refusesDevice("C02XK1", before) || w.refusesDevice("C02XK1", at) || w.refusesDevice("C02XK2", before) ||
 		w.view().Keyring.RevocationOf(&identity.Identity{Subject: "okta/ana"}, "sid", before) != nil {
-		t.Error("want the earlier sessions of this device refused, and no others")
+		t.Error("after revoking a device, want its earlier sessions refused and no others")
 	}
 
 	must.Do(t, second(w.revoke(onDevice, "laptops/C02XK1", true)))
 	must.Do(t, second(w.revoke(onDevice, "laptops/C02XK1", false)))
 	if !w.refusesDevice("C02XK1", w.view().Revision) {
-		t.Error("a blocked device gets a new session")
+		t.Error("a new session on a blocked device is accepted, want it refused")
 	}
 
 	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeDevice, "laptops/C02XK1")))
@@ -121,13 +121,13 @@ func TestRevocationOfADeviceNamesWhoseSessionsEnd(t *testing.T) {
 	must.Do(t, err)
 	if resp.Ended.GetCount() != 3 || !slices.Equal(resp.Ended.Users, []string{"ana@example.com", "okta/2"}) ||
 		len(resp.Warnings) > 0 {
-		t.Errorf("%v, want three sessions of two users", resp)
+		t.Errorf("Revoke = %v, want three ended sessions of two users and no warnings", resp)
 	}
 
 	for device, want := range map[string]string{"laptops/c2": "no current session uses", "laptops/broken": "the disk hangs"} {
 		resp, err := revoke(device)
 		if err != nil || !strings.Contains(strings.Join(resp.Warnings, "\n"), want) {
-			t.Errorf("%s: %v, %v, want the warning %q", device, resp, err, want)
+			t.Errorf("Revoke(%s) = %v, %v; want the warning %q", device, resp, err, want)
 		}
 	}
 	wantKind(t, "a misspelt authority", second(revoke("laptop/c1")), fault.NotFound, `did you mean "laptops"`)
@@ -155,7 +155,7 @@ func TestBlockOfADeviceComesBack(t *testing.T) {
 			blockIt(w)
 			restores(w, in)
 			if s := restore.Status(w.view()); s.Revoked.GetDevices() != 1 || len(s.Refused) != 1 {
-				w.t.Errorf("the restore does not tell of the block: %v", s)
+				w.t.Errorf("restore status = %v, want it to list the device's block", s)
 			}
 		},
 		"by the report of a node after a restore": func(w *world) {
@@ -171,7 +171,7 @@ func TestBlockOfADeviceComesBack(t *testing.T) {
 			w.addLaptops()
 			happens(w.world)
 			if !w.refusesDevice("C1", w.view().Revision) {
-				t.Error("the device is not blocked")
+				t.Error("the device is not blocked, want the block in force")
 			}
 		})
 	}
@@ -245,8 +245,8 @@ func (w *pkiWorld) wantDevice(serial string, holds, admitted bool) {
 	d := &identity.Device{Authority: "laptops", ID: "c1", CA: v.Config.DeviceCAs[0].Fingerprint, Serial: serial}
 	session, check := v.DeviceHolds(d), v.AdmitsDevice(d, w.clock.now())
 	if (session == nil) != holds || (check == nil) != admitted {
-		w.t.Fatalf("serial number %s: its session: %v; a new check: %v; want %t and %t", serial, session, check,
-			holds, admitted)
+		w.t.Fatalf("serial number %s: existing session gives error %v and a new check gives %v; want valid = %t and admitted = %t",
+			serial, session, check, holds, admitted)
 	}
 }
 
@@ -277,7 +277,7 @@ func TestRevocationListFollowsItsCA(t *testing.T) {
 	w.publish(2, 0xb2, 0x1a)
 	w.after(devicecrl.RetryEvery)
 	if w.fetches.Load() != 2 {
-		t.Errorf("%d fetches, want none before FetchEvery", w.fetches.Load())
+		t.Errorf("fetches = %d, want 2, with none added before FetchEvery has passed", w.fetches.Load())
 	}
 	w.after(devicecrl.FetchEvery)
 	w.wantDevice("1a", false, false)
@@ -290,7 +290,7 @@ func TestRevocationListFollowsItsCA(t *testing.T) {
 	w.wantDevice("1a", true, true)
 	w.after(0)
 	if len(w.view().DeviceCRLs()) > 0 {
-		t.Error("a list stays without crl_url")
+		t.Error("a CRL is still stored after crl_url was removed, want none")
 	}
 }
 
@@ -360,7 +360,7 @@ func TestRevocationListWithOnlyNewDatesIsRarelyCommitted(t *testing.T) {
 		commits[w.written(state.PrefixDeviceCRL+w.view().Config.DeviceCAs[0].Fingerprint)] = true
 	}
 	if records := w.auditLog.with(audit.KindRevocation, "authority", "laptops"); len(commits) != 3 || len(records) != 1 {
-		t.Errorf("%d commits and %d audit records, want 3 and 1", len(commits), len(records))
+		t.Errorf("got %d commits and %d audit records for 14 CRLs, want 3 and 1", len(commits), len(records))
 	}
 }
 

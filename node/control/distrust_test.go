@@ -21,7 +21,7 @@ func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 		"the node": func(w *world, _ string) error {
 			blast, err := w.blastRadius("web-1")
 			if err == nil && len(blast.SigningKeys) == 0 {
-				w.t.Error("the preview does not say that the assertion key goes")
+				w.t.Error("the preview lists no signing key, want the assertion key")
 			}
 			_, _, reallyErr := w.Provision.Revoke(w.t.Context(), "admin/ana",
 				&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})
@@ -43,19 +43,19 @@ func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 
 			must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})))
-			w.eventually("the audience without them", func() bool {
+			w.eventually("the quarantined nodes are removed from the assertion group", func() bool {
 				group := keyring.AssertionGroup("eu-west", "")
 				return !w.opens(j, group) && !w.opens(second, group)
 			})
 			if now := w.view().Keyring.ActiveAssertionKey("eu-west", ""); now == nil || now.KID != first.KID {
-				t.Fatalf("a quarantine alone took the assertion key: %v", now)
+				t.Fatalf("active assertion key after the quarantine = %v, want it unchanged until a revocation", now)
 			}
 
 			must.Do(t, revoke(w, secret.ID()))
 			if k := w.view().Keyring.SigningKeys[first.KID]; k.Verifies() {
-				t.Errorf("the assertion key that a revoked node could open is %s", k.State)
+				t.Errorf("the assertion key that the revoked node could decrypt is %s, want it to stop verifying", k.State)
 			}
-			w.eventually("another assertion key that signs", func() bool {
+			w.eventually("a new assertion key is active", func() bool {
 				now := w.view().Keyring.ActiveAssertionKey("eu-west", "")
 				return now != nil && now.KID != first.KID && now.Verifies()
 			})
@@ -100,10 +100,10 @@ func TestRevokingAQuarantinedControlNodeTakesEveryAssertionKey(t *testing.T) {
 				return of
 			}
 
-			w.eventually("it to be a member of every audience", func() bool { return len(groups()) > store.MaxOps })
+			w.eventually("the control node is a member of every recipient group", func() bool { return len(groups()) > store.MaxOps })
 			for _, name := range groups() {
 				if !w.opens(ctl, name) {
-					t.Fatalf("it does not open %s", name)
+					t.Fatalf("the control node cannot open the recipient group %s, want it to", name)
 				}
 			}
 			var known []string
@@ -114,18 +114,19 @@ func TestRevokingAQuarantinedControlNodeTakesEveryAssertionKey(t *testing.T) {
 			_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 				&iapmeshv1.QuarantineNodeRequest{Node: "ctl-2", Reason: "odd"})
 			must.Do(t, err)
-			w.eventually("it to be a member of none", func() bool { return len(groups()) == 0 })
+			w.eventually("the quarantined node is a member of no recipient group", func() bool { return len(groups()) == 0 })
 
 			must.Do(t, revoke(w, secret.ID()))
 			if n := w.node(ctl); n.State != keyring.NodeRevoked {
-				t.Errorf("the node is %s", n.State)
+				t.Errorf("node state = %s, want revoked", n.State)
 			}
 			for _, kid := range known {
 				if k := w.view().Keyring.SigningKeys[kid]; k != nil && k.Verifies() {
-					t.Fatalf("the assertion key of %s, which a revoked node could open, is %s", k.Region, k.State)
+					t.Fatalf("the assertion key of %s, which the revoked node could decrypt, is %s; want it to stop verifying",
+						k.Region, k.State)
 				}
 			}
-			w.eventually("another assertion key that signs in each region", func() bool {
+			w.eventually("every region has a new active assertion key", func() bool {
 				for i := range store.MaxOps {
 					if w.view().Keyring.ActiveAssertionKey(fmt.Sprintf("region-%d", i), "") == nil {
 						return false

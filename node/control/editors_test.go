@@ -155,7 +155,7 @@ func (w *editorWorld) outOfBounds(err error, says string) {
 	w.t.Helper()
 	wantKind(w.t, "the editor's change", err, fault.Denied, says)
 	if code := fault.CodeOf(err); code != diag.ErrorZoneBounds {
-		w.t.Errorf("got the code %q for %v", code, err)
+		w.t.Errorf("error code = %q for %v, want ErrorZoneBounds", code, err)
 	}
 }
 
@@ -183,20 +183,20 @@ func TestEditorWritesOnlyWithinBounds(t *testing.T) {
 	}
 
 	if resp := must.Get(w.previews(tagged)); !warnsWith(resp, diag.FindingZoneBounds) {
-		t.Errorf("a viewer's dry run lacks the violation: %q", resp.Warnings)
+		t.Errorf("a viewer's dry run has the warnings %q, want a finding about the zone's bounds", resp.Warnings)
 	}
 
 	w.ownerApplies("{kind: Zone, name: shop}")
 	wantKind(t, "a viewer without zones", second(w.applies(tagged)), fault.Denied, "requires the role owner")
 	if resp := must.Get(w.previews(tagged)); warnsWith(resp, diag.FindingZoneBounds) {
-		t.Errorf("a viewer without zones is warned: %q", resp.Warnings)
+		t.Errorf("a viewer who edits no zone gets the warnings %q, want no finding about zone bounds", resp.Warnings)
 	}
 
 	w.ownerApplies(outsideRoute(allowAll + ", assertion: {groups: all}"))
 	for _, first := range []bool{true, false} {
 		got := strings.Join(w.ownerApplies(shopZone).Warnings, "\n")
 		if strings.Contains(got, "all in Route/wiki") != first {
-			t.Errorf("first delegation: %v; warnings: %s", first, got)
+			t.Errorf("first delegation = %v: warnings = %s; want the warning about Route/wiki only the first time", first, got)
 		}
 	}
 }
@@ -211,7 +211,8 @@ func TestOnlyUpgradedMeshIsWarnedAboutOldCLIs(t *testing.T) {
 		for _, first := range []bool{true, false} {
 			applied := must.Get(w.Apply(t.Context(), "admin/ana", apply(t, ssoProvider+"\n---\n"+shopZone)))
 			if got := strings.Join(applied.Warnings, "\n"); strings.Contains(got, "CLIs of release 0.5") != (old && first) {
-				t.Errorf("created with %q, first delegation: %v; warnings: %s", createdWith, first, got)
+				t.Errorf("mesh created with %q, first delegation = %v: warnings = %s; want the warning about old CLIs only for an old mesh's first delegation",
+					createdWith, first, got)
 			}
 		}
 	}
@@ -292,7 +293,7 @@ func TestEditorCannotInterruptOutsideSessions(t *testing.T) {
 
 	user.GroupsAmong = set.GroupsAmong("sso", true, false, false)
 	if resp := must.Get(w.applies(route)); !warnsWith(resp, diag.FindingOtherRoutes) {
-		t.Errorf("no warning about the asserted groups: %q", resp.Warnings)
+		t.Errorf("warnings = %q, want a finding that other routes' asserted groups change", resp.Warnings)
 	}
 }
 
@@ -333,7 +334,7 @@ func TestEditorSeesNoUsersKeysOrOutsideFindings(t *testing.T) {
 		resp := must.Get(w.send(req))
 		for _, text := range []string{"margaret@", "branch-key", "Route/wiki"} {
 			if strings.Contains(resp.String(), text) != (role == "viewers") {
-				t.Errorf("role %q, looking for %s: %q", role, text, resp.Warnings)
+				t.Errorf("role %q: want %s visible only to viewers, got the warnings %q", role, text, resp.Warnings)
 			}
 		}
 		if !warnsWith(resp, diag.FindingRoutePublic) {
@@ -342,7 +343,7 @@ func TestEditorSeesNoUsersKeysOrOutsideFindings(t *testing.T) {
 	}
 
 	if resp := must.Get(w.deletes("shop.old")); len(resp.Findings)+len(resp.Warnings) > 0 {
-		t.Errorf("the deletion reveals %q", resp.Warnings)
+		t.Errorf("the deletion reveals the warnings %q to an editor, want none", resp.Warnings)
 	}
 }
 
@@ -361,7 +362,7 @@ func TestEditorSeesNoRequestHeaderValues(t *testing.T) {
 				w.history.GetConfigChange, &v1.GetConfigChangeRequest{Revision: state.RevisionProto(last.Revision)})),
 		} {
 			if got := resp.String(); !strings.Contains(got, "X-Plain") || strings.Contains(got, "sesame") != (role != "") {
-				t.Errorf("role %q, %s: %s", role, name, got)
+				t.Errorf("role %q, %s: want the header's name always and its value only for viewers, got %s", role, name, got)
 			}
 		}
 	}
@@ -384,7 +385,8 @@ func TestEditorServiceHasItsOwnHistory(t *testing.T) {
 		w.name = name
 		resp, writers := must.Get(w.previews(route)), w.reads(&v1.GetResourcesRequest{WithWriters: true}).Writers
 		if warnsWith(resp, diag.FindingRevert) != wrote || slices.Contains(writers.AppliedByCaller, "Route/shop.web") != wrote {
-			t.Errorf("%s: warnings %q, applied %q", name, resp.Warnings, writers.AppliedByCaller)
+			t.Errorf("%s: warnings = %q, applied by caller = %q; want a revert warning and the route listed = %v",
+				name, resp.Warnings, writers.AppliedByCaller, wrote)
 		}
 	}
 }
@@ -400,7 +402,7 @@ func TestEditorCannotMakeLeaderConnect(t *testing.T) {
 	must.Get(w.previews(provider))
 
 	if before != 1 || w.providerChecks != before {
-		t.Errorf("%d checks for the owner, and %d in all", before, w.providerChecks)
+		t.Errorf("provider checks = %d after the owner's change and %d in total, want 1 and 1", before, w.providerChecks)
 	}
 }
 
@@ -468,7 +470,8 @@ func TestEditorCannotAddSharedCaching(t *testing.T) {
 
 	got := w.ownerApplies(strings.Replace(shopZone, "public: true", "public: false", 1)).Warnings
 	if !strings.Contains(fmt.Sprint(got), "to anyone, although editors.public is false in Zone/shop") {
-		t.Errorf("the owner is not told about the stored route: %q", got)
+		t.Errorf("the owner's warnings = %q, want one that the stored route is cacheable although editors.public is false",
+			got)
 	}
 
 	must.Get(w.applies(shopRoute("web", cached+", title: Shop")))

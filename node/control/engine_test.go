@@ -42,7 +42,7 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 				name := fmt.Sprintf("%d-%d", i, n)
 				if err := revokeUser(w, name); err != nil {
 					if !fault.Is(err, fault.Unavailable) {
-						t.Errorf("revoke while the mesh moves: %v", err)
+						t.Errorf("Revoke during the migration: got error %v, want nil or Unavailable", err)
 					}
 					return
 				}
@@ -50,7 +50,7 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 			}
 		})
 	}
-	w.eventually("some writes", func() bool { return len(w.view().Keyring.Revocations["subject"]) > 20 })
+	w.eventually("more than 20 revocations are committed", func() bool { return len(w.view().Keyring.Revocations["subject"]) > 20 })
 
 	epoch, err := w.endWrites(false)
 	must.Do(t, err)
@@ -61,18 +61,18 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 	writers.Wait()
 
 	if epoch != 2 {
-		t.Errorf("the mesh continues in epoch %d, want 2", epoch)
+		t.Errorf("EndWrites returned epoch %d, want 2", epoch)
 	}
 	for _, names := range acknowledged {
 		for _, name := range names {
 			if !last[state.RevocationPath("subject", "okta/"+name)] {
-				t.Errorf("the revocation of %s was acknowledged, and is not in the last state", name)
+				t.Errorf("the revocation of %s was acknowledged but is missing from the final state", name)
 			}
 		}
 	}
 
 	if again, err := w.endWrites(false); err != nil || again != epoch {
-		t.Errorf("ended twice: epoch %d, %v", again, err)
+		t.Errorf("second EndWrites = epoch %d, %v; want the same epoch", again, err)
 	}
 	if _, err := w.endWrites(true); err != nil {
 		t.Fatal(err)
@@ -105,10 +105,10 @@ func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
 		})
 
 		if err := control.Fill(ctx, target, epoch, entries); err == nil {
-			t.Error("a copy without its second part was taken for whole")
+			t.Error("Fill succeeded although its second commit failed, want an error")
 		}
 		if _, err := target.Get(ctx, state.PathMesh); !fault.Is(err, fault.NotFound) {
-			t.Errorf("half a copy passes for a mesh: %v", err)
+			t.Errorf("reading the mesh record from a partial copy: got error %v, want NotFound", err)
 		}
 
 		target.setSpoil(nil)
@@ -117,15 +117,16 @@ func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
 			t.Error(err)
 		}
 		if err := control.Fill(ctx, target, epoch, entries); err != nil {
-			t.Errorf("repeat: %v", err)
+			t.Errorf("repeat Fill after the interruption: %v", err)
 		}
 
 		have, at, err := target.List(ctx, "")
 		if err != nil || len(have) != len(entries) || at.Epoch != epoch {
-			t.Errorf("%d records at %v, %v; want %d in epoch %d", len(have), at, err, len(entries), epoch)
+			t.Errorf("the copy has %d records at revision %v (error %v), want %d in epoch %d",
+				len(have), at, err, len(entries), epoch)
 		}
 		if err := control.Fill(ctx, target, epoch, entries); !fault.Is(err, fault.Conflict) {
-			t.Errorf("over a mesh: %v", err)
+			t.Errorf("Fill of a store that already has a mesh: got error %v, want Conflict", err)
 		}
 		return nil
 	})

@@ -29,10 +29,10 @@ func TestRevocationReplacesKeysThatAreDatedLater(t *testing.T) {
 
 			w.revokeNode(j)
 			version := func() uint32 { return w.view().Keyring.Groups[keyring.GroupProxies].Version }
-			w.eventually("a new group key", func() bool { return version() > group.Version })
+			w.eventually("the proxies' group has a new key", func() bool { return version() > group.Version })
 			w.settled()
 			if version() != group.Version+1 {
-				t.Errorf("version %d after %d, want one rotation", version(), group.Version)
+				t.Errorf("group version = %d, was %d; want exactly one rotation", version(), group.Version)
 			}
 			if w.view().Keyring.SigningKeys[known].Verifies() {
 				t.Error("the assertion key that the node knew is still valid")
@@ -60,7 +60,7 @@ func TestStrongerCascadeEndsGraceOfLaterDeparture(t *testing.T) {
 
 			w.revokeKey(key.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
 			w.awaitRemoval(thief)
-			w.eventually("the end of the grace", func() bool { return !w.hasEarlierSecrets() })
+			w.eventually("the earlier secrets are deleted, which ends the grace period", func() bool { return !w.hasEarlierSecrets() })
 		})
 	}
 }

@@ -63,7 +63,7 @@ func (w exportWorld) warns(when string, want ...string) {
 
 	slices.Sort(got)
 	if !slices.EqualFunc(got, want, strings.HasPrefix) || len(strings.Join(got, "")) > 600 {
-		w.t.Errorf("%s: %q, want %q", when, got, want)
+		w.t.Errorf("%s: export warnings = %q, want the prefixes %q and at most 600 bytes", when, got, want)
 	}
 }
 
@@ -74,7 +74,7 @@ func (w exportWorld) finds(when string, findings []*iapmeshv1.Finding, want ...s
 		got = append(got, f.Code+": "+f.Text)
 	}
 	if !slices.EqualFunc(got, want, strings.HasPrefix) {
-		w.t.Errorf("%s: %q, want %q", when, got, want)
+		w.t.Errorf("%s: findings = %q, want the prefixes %q", when, got, want)
 	}
 }
 

@@ -44,7 +44,7 @@ func (w *world) runs(j *joiner, features []string) {
 	w.t.Helper()
 	w.clock.advance(time.Second)
 	w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Features: features, Revision: state.RevisionProto(w.view().Revision)})
-	w.eventually("the features in the record", func() bool { return slices.Equal(w.node(j).Features, features) })
+	w.eventually("the node's record has the reported features", func() bool { return slices.Equal(w.node(j).Features, features) })
 }
 
 func (w *world) wantOutdated(what string, err error, features string, nodes ...string) {
@@ -63,7 +63,8 @@ func (w *world) wantInUse(want ...string) {
 	blockers := feature.Missing(want, feature.All().Of(c.PreviousRelease))
 	if !slices.Equal(feature.Missing(c.FeaturesInUse, gate), want) || c.PreviousRelease == "" ||
 		!slices.Equal(feature.Missing(c.DowngradeBlockers, gate), blockers) {
-		w.t.Errorf("status: %v, want %q in use, and the blockers %q", c, want, blockers)
+		w.t.Errorf("compatibility status = %v, want the features %q in use and the downgrade blockers %q",
+			c, want, blockers)
 	}
 }
 
@@ -84,7 +85,8 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 	w.wantOutdated("a new field of a record", err, "feature blocks", "old", "dead")
 
 	if _, err := w.engine.Get(ctx, state.PathFormat); w.blobs() > 0 || !fault.Is(err, fault.NotFound) {
-		t.Fatalf("a refused change has left %d blobs, or meta/format (%v)", w.blobs(), err)
+		t.Fatalf("the rejected changes left %d blobs, and reading meta/format gave %v; want 0 blobs and NotFound",
+			w.blobs(), err)
 	}
 	w.wantInUse()
 
@@ -104,7 +106,7 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 	_, err = w.Apply(ctx, "admin/ana", apply(t, zones("a")))
 	must.Do(t, err)
 	if diff := cmp.Diff([]string{feature.Gate, "zones"}, w.view().FeaturesInUse()); diff != "" {
-		t.Errorf("in use (-want +got):\n%s", diff)
+		t.Errorf("features in use mismatch (-want +got):\n%s", diff)
 	}
 	w.wantInUse("zones")
 }
@@ -113,7 +115,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 	t.Parallel()
 	w, ctx := startNext(t), txn.WithCaller(t.Context(), "admin/ana")
 	if role := control.RoleOf(iapmeshv1.FeatureService_EnableFeature_FullMethodName); role != keyring.Owner {
-		t.Errorf("it needs the role %s", role)
+		t.Errorf("EnableFeature requires the role %s, want owner", role)
 	}
 	enable := func(name string) (*iapmeshv1.EnableFeatureResponse, error) {
 		return w.Provision.EnableFeature(ctx, &iapmeshv1.EnableFeatureRequest{Name: name, Reason: "search"})
@@ -123,7 +125,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 		status, err := w.Status(ctx)
 		must.Do(t, err)
 		if got := status.Compatibility.FeaturesToEnable; !slices.Equal(got, want) {
-			t.Errorf("status suggests %q, want %q", got, want)
+			t.Errorf("FeaturesToEnable = %q, want %q", got, want)
 		}
 	}
 
@@ -138,13 +140,13 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 	before := w.saved()
 	for _, first := range []bool{true, false} {
 		if resp, err := enable(feature.AuditStore); err != nil || resp.Changed != first {
-			t.Fatalf("the first time: %t; got %v, %v", first, resp, err)
+			t.Fatalf("EnableFeature (first call = %t) = %v, %v; want Changed only on the first call", first, resp, err)
 		}
 	}
 
 	if r := w.auditLog.with(audit.KindAdmin, "action", "feature.enable"); len(r) != 1 ||
 		r[0].Actor.Subject != "admin/ana" || r[0].Detail["feature"] != feature.AuditStore {
-		t.Errorf("records: %v", r)
+		t.Errorf("feature.enable records = %v, want one by admin/ana for audit-store", r)
 	}
 	wantSuggested(feature.Missing(feature.All().Explicit(), []string{feature.AuditStore})...)
 	w.wantInUse(feature.AuditStore)
@@ -176,13 +178,13 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 	process.in <- &iapmeshv1.ReportRequest{Report: &iapmeshv1.NodeReport{Revision: state.RevisionProto(applied.Revision)}}
 	wantKind(t, "its report", process.heard(), fault.Denied, "feature zones")
 	if report, _ := w.Reports.Get(proxy.id()); report.GetRevision() != nil {
-		t.Errorf("its acknowledgement of %v counts", report.GetRevision())
+		t.Errorf("the downgraded node's acknowledgement of %v was accepted, want it ignored", report.GetRevision())
 	}
-	w.eventually("the quarantine", func() bool { return w.node(proxy).State == keyring.NodeQuarantined })
+	w.eventually("the downgraded node is quarantined", func() bool { return w.node(proxy).State == keyring.NodeQuarantined })
 	if warnings := w.Warnings(ctx, w.view()); !slices.ContainsFunc(warnings, func(a *iapmeshv1.Warning) bool {
 		return strings.Contains(a.Text, "node px is quarantined and lacks feature zones")
 	}) {
-		t.Errorf("warnings: %v", warnings)
+		t.Errorf("warnings = %v, want one that px is quarantined and lacks the feature zones", warnings)
 	}
 
 	// The node's report from before its upgrade must not undo its release from quarantine.
@@ -195,7 +197,7 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 
 	w.runs(proxy, nextRelease().Names())
 	if n := w.node(proxy); n.State != keyring.NodeActive {
-		t.Errorf("after its upgrade, the node is %s", n.State)
+		t.Errorf("node state after its upgrade = %s, want active", n.State)
 	}
 }
 
@@ -225,7 +227,7 @@ func TestANodeThatChangesItsFeaturesCausesFewCommits(t *testing.T) {
 	}
 
 	if got := w.node(liar).Features; len(got) != 5 {
-		t.Errorf("the record has followed it to %q", got)
+		t.Errorf("features in the node's record = %q, want only the first 5 changes written", got)
 	}
 }
 
@@ -236,9 +238,9 @@ func TestALeaderWithoutAFeatureInUseWritesNothing(t *testing.T) {
 
 	_, err := w.Update(t.Context(), "change", func(*txn.Tx) error { return errors.New("it has decided") })
 	if !fault.Is(err, fault.Unavailable) {
-		t.Errorf("a change: %v", err)
+		t.Errorf("Update on a leader that lacks a feature in use: got error %v, want Unavailable", err)
 	}
-	w.eventually("the end of its term", func() bool { term, _ := w.Leading(); return term == 0 })
+	w.eventually("the leader has stepped down", func() bool { term, _ := w.Leading(); return term == 0 })
 }
 
 func TestALeaderKeepsFieldsThatItDoesNotKnow(t *testing.T) {
@@ -252,6 +254,6 @@ func TestALeaderKeepsFieldsThatItDoesNotKnow(t *testing.T) {
 	stored, err := w.engine.Get(t.Context(), key.Key)
 	must.Do(t, err)
 	if bytes.Equal(stored.Value, key.Value) || !bytes.HasSuffix(stored.Value, field99) {
-		t.Errorf("the key after a join with it: %x", stored.Value)
+		t.Errorf("stored key after a join = %x, want it updated with the unknown field 99 preserved", stored.Value)
 	}
 }

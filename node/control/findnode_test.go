@@ -51,13 +51,14 @@ func TestAnActByNameIsUponWhomItMeans(t *testing.T) {
 	now := w.joined(w.boot, "px", "us-east")
 	must.Do(t, second(w.revoke(onNode, "px", false)))
 	if w.node(now).State != keyring.NodeRevoked || w.node(held).State != keyring.NodeQuarantined {
-		t.Errorf("the one that was trusted is %s, the quarantined one %s", w.node(now).State, w.node(held).State)
+		t.Errorf("after revoking by name, the trusted node is %s and the quarantined node is %s; want revoked and quarantined",
+			w.node(now).State, w.node(held).State)
 	}
 
 	must.Do(t, second(w.revoke(onNode, left[1].id(), false)))
 	for i, want := range []keyring.NodeState{keyring.NodeLeft, keyring.NodeRevoked, keyring.NodeLeft} {
 		if n := w.node(left[i]); n.State != want {
-			t.Errorf("of those who left, the %d. is %s, want %s", i+1, n.State, want)
+			t.Errorf("departed node number %d is %s, want %s", i+1, n.State, want)
 		}
 	}
 }

@@ -64,7 +64,8 @@ func TestWarningsBeforeAKeyOrAProfileEnds(t *testing.T) {
 	}
 	ending, renewed := w.warningsOfKind(withOwner(time.Hour), owner), w.warningsOfKind(withOwner(keyring.AdminLife), owner)
 	if !strings.Contains(ending, "the profile of owner ana expires at") || renewed != "" {
-		t.Errorf("%q, and after a renewal %q", ending, renewed)
+		t.Errorf("warnings for an expiring owner profile = %q and for a renewed one = %q, want an expiry warning and none",
+			ending, renewed)
 	}
 }
 
@@ -81,7 +82,7 @@ func TestASilentNodeIsCountedDown(t *testing.T) {
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting and will be considered gone in 3 days")
 
 	must.Do(t, second(w.Provision.Renew(t.Context(), away.id(), away.body.Csr)))
-	w.eventually("no warning of it", func() bool {
+	w.eventually("the warning about plant-1 is gone", func() bool {
 		return !strings.Contains(w.warningsOfKind(w.view(), silent), "plant-1")
 	})
 }
@@ -168,12 +169,12 @@ func TestReviewRepeatsTheWarningsOfApply(t *testing.T) {
 
 	again, unchecked := w.Review(t.Context(), w.view())
 	if diff := cmp.Diff(applied.Warnings, again); diff != "" || len(unchecked) > 0 {
-		t.Errorf("not checked: %q\n%s", unchecked, diff)
+		t.Errorf("Review left %q unchecked, want nothing; warnings mismatch (-apply +review):\n%s", unchecked, diff)
 	}
 
 	for _, want := range []string{"has no identity_providers", `did you mean "okta/finance"`, "there is no secret"} {
 		if !slices.ContainsFunc(again, func(text string) bool { return strings.Contains(text, want) }) {
-			t.Errorf("%q is not in %q", want, again)
+			t.Errorf("no warning contains %q; Review returned %q", want, again)
 		}
 	}
 }

@@ -79,7 +79,7 @@ func (c *churn) passUntil(what string, ok func() bool) {
 	c.t.Helper()
 	for days := 0; !ok(); days++ {
 		if days == 10 {
-			c.t.Fatalf("after %d days: no %s", days, what)
+			c.t.Fatalf("gave up after %d days of waiting for: %s", days, what)
 		}
 		for range 4 {
 			c.pass(6 * time.Hour)
@@ -100,10 +100,10 @@ func (c *churn) wantOnly(j *joiner, path func(string) string, want keyring.NodeS
 	c.t.Helper()
 	c.written(path(j.id()))
 	if _, err := c.engine.Get(c.t.Context(), state.ReplacedBy(path(j.id()))); !fault.Is(err, fault.NotFound) {
-		c.t.Errorf("%s has a second record (%v)", j.body.Name, err)
+		c.t.Errorf("node %s also has a record at its other path (error %v), want NotFound", j.body.Name, err)
 	}
 	if got := c.view().Keyring.Node(j.id()).State; got != want {
-		c.t.Errorf("%s is %s, want %s", j.body.Name, got, want)
+		c.t.Errorf("state of node %s = %s, want %s", j.body.Name, got, want)
 	}
 }
 
@@ -167,22 +167,23 @@ func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
 	c.wantOnly(unconfirmed, state.FormerPath, keyring.NodeLeft)
 	c.wantOnly(last, state.NodePath, keyring.NodeLeft)
 	if got := c.view().Keyring.Regions(); !slices.Equal(got, regions) {
-		t.Errorf("the regions are %q, and were %q", got, regions)
+		t.Errorf("regions = %q, want them unchanged: %q", got, regions)
 	}
 
 	for _, e := range c.ofProxies() {
 		for _, j := range []*joiner{gone, unconfirmed} {
 			if strings.Contains(e.Key+string(e.Value), j.id()) {
-				t.Errorf("a proxy gets %s, which names %s", e.Key, j.body.Name)
+				t.Errorf("proxies receive the record %s, which names the former node %s; want no mention of it",
+					e.Key, j.body.Name)
 			}
 		}
 	}
 
 	if diff := cmp.Diff(before, c.answers(gone), protocmp.Transform()); diff != "" {
-		t.Errorf("the API says something else (-before +after):\n%s", diff)
+		t.Errorf("API results changed when the nodes became former nodes (-before +after):\n%s", diff)
 	}
 	if _, err := c.Provision.Join(t.Context(), gone.attempt()); err == nil {
-		t.Error("a former node has joined again with its keys")
+		t.Error("a former node joined again with its old keys, want an error")
 	}
 	must.Do(t, second(c.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: gone.body.Name})))
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
@@ -203,13 +204,13 @@ func TestAFormerNodeThatMayStillServeStaysUnconfirmed(t *testing.T) {
 	for _, change := range []func(){func() {}, func() { c.awaitFormer(gone) }, func() { c.newKey(); c.proxy("us") }} {
 		change()
 		if got := c.unconfirmed(c.view().Revision); !slices.Equal(got, []string{gone.body.Name}) {
-			t.Errorf("%q are unconfirmed", got)
+			t.Errorf("unconfirmed nodes = %q, want only the departed proxy", got)
 		}
 	}
 
 	c.settled()
 	if _, kept := c.Reports.Get(gone.id()); kept {
-		t.Error("the leader keeps its last report")
+		t.Error("the leader still has the former node's last report, want it dropped")
 	}
 }
 
@@ -248,7 +249,7 @@ func TestAFormerNodeIsRevoked(t *testing.T) {
 		c.wantOnly(j, state.NodePath, keyring.NodeRevoked)
 	}
 	if !slices.ContainsFunc(first, func(e store.Entry) bool { return e.Key == state.NodePath(running.id()) }) {
-		t.Error("the proxy that runs has waited for the former ones")
+		t.Error("the running proxy was not revoked in the cascade's first commit, want it before the former nodes")
 	}
 }
 
@@ -307,7 +308,7 @@ func (a *autoscaling) day(departures int) {
 // sizes returns the bytes of a proxy's state, by kind of record, once the leader has cleaned up.
 func (a *autoscaling) sizes() (all int, byKind map[string]int) {
 	// The leader deletes the wraps of replaced keys at most once a second, and the test's clock stands still.
-	a.eventually("the deletion of unused wraps", func() bool {
+	a.eventually("the unused wraps are deleted", func() bool {
 		a.clock.advance(time.Second)
 		a.settled()
 		return len(a.view().UnusedWraps()) == 0
@@ -338,7 +339,8 @@ func TestAProxysStateDoesNotGrowWithDepartures(t *testing.T) {
 	now, is := after(4)
 	// The 4 new provisioning keys stay. The 16 departures would leave 12,000 bytes in their records alone.
 	if now-before > 4*400 {
-		t.Errorf("the state has grown from %d to %d bytes:\n%v\n%v", before, now, was, is)
+		t.Errorf("a proxy's state grew from %d to %d bytes, want at most 1,600 more\nbefore: %v\nafter: %v",
+			before, now, was, is)
 	}
 }
 

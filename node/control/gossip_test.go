@@ -61,31 +61,31 @@ func TestTheGossipKeyIsReplacedStepByStepOnceANodeIsRevoked(t *testing.T) {
 	gone, stays := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "us-east")
 	known := w.ring(gone)
 	if len(known) != 1 || !bytes.Equal(known[0], w.ring(stays)[0]) {
-		t.Fatal("two rings in one mesh")
+		t.Fatal("the two nodes do not share a ring with a single key, want the same key")
 	}
 
 	w.allNodesReport()
 	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
-	w.eventually("a ring without the revoked node", func() bool { return !w.opens(gone, keyring.GroupGossip) })
+	w.eventually("the revoked node can no longer open the gossip group", func() bool { return !w.opens(gone, keyring.GroupGossip) })
 	install := w.eventuallyPhase(stays, keyring.RingInstall, 2, false)
 	if !bytes.Equal(install[0], known[0]) || w.ring(gone) != nil {
-		t.Error("install: the old key must go on encrypting, and the revoked node must not open the new one")
+		t.Error("install phase: want the old key still first in the ring, and the revoked node unable to decrypt the ring")
 	}
 
 	late := w.joined(w.boot, "web-3", "eu-west")
 	if got := w.ring(late); len(got) != 2 || !bytes.Equal(got[0], install[0]) ||
 		!bytes.Equal(got[1], install[1]) {
-		t.Error("a node that joins meanwhile has another ring")
+		t.Error("a node that joined during the rotation has a different ring, want the same two keys")
 	}
 
 	use := w.eventuallyPhase(stays, keyring.RingUse, 2, true)
 	if !bytes.Equal(use[0], install[1]) || !bytes.Equal(use[1], install[0]) {
-		t.Error("use: want the new key to encrypt, and the old one behind it")
+		t.Error("use phase: want the new key first in the ring and the old key second")
 	}
 	if stableSince := w.eventuallyPhase(stays, keyring.RingStable, 1, true); !bytes.Equal(stableSince[0],
 		install[1]) {
-		t.Error("remove: want the new key alone")
+		t.Error("stable phase: want only the new key in the ring")
 	}
 
 	for _, action := range []string{"gossip.use", "gossip.remove", "group.remove-members"} {
@@ -112,18 +112,16 @@ func TestANodeIsRevokedWhileTheGossipKeyIsReplaced(t *testing.T) {
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	three := w.eventuallyPhase(stays, keyring.RingInstall, 3, false)
 	if !bytes.Equal(three[0], install[1]) || !bytes.Equal(three[1], install[0]) || w.ring(gone) != nil {
-		t.Error(
-			"install: want the key in use first, the one that some still use behind it, and none of it for the " +
-				"revoked node")
+		t.Error("install phase: want the key in use first, the previous key second, and the revoked node unable to decrypt the ring")
 	}
 
 	last := w.eventuallyPhase(stays, keyring.RingStable, 1, true)
 	if !bytes.Equal(last[0], three[2]) {
-		t.Error("want the newest key alone")
+		t.Error("stable phase: want only the newest key in the ring")
 	}
 	for _, k := range known {
 		if bytes.Equal(k, last[0]) {
-			t.Error("the revoked node knows the key")
+			t.Error("the final gossip key is one that the revoked node knows, want a new key")
 		}
 	}
 }
@@ -139,7 +137,7 @@ func TestAStepOfTheGossipRingWaitsForWhoeverIsLive(t *testing.T) {
 	at, err := w.Secrets.RotateGossipKey(t.Context(), "admin/ana", false)
 	must.Do(t, err)
 	if !after(at, before) {
-		t.Fatalf("at %s", at)
+		t.Fatalf("RotateGossipKey returned revision %s, want one after %v", at, before)
 	}
 
 	_, err = w.Secrets.RotateGossipKey(t.Context(), "admin/ana", false)
@@ -147,10 +145,10 @@ func TestAStepOfTheGossipRingWaitsForWhoeverIsLive(t *testing.T) {
 	w.allNodesReport(live, silent) // only the first node acknowledges the ring; web-1 is live and has not
 	w.settled()
 	if phase := w.view().Keyring.GossipRing.Phase; phase != keyring.RingInstall {
-		t.Fatalf("phase %s, though a live node has not acknowledged", phase)
+		t.Fatalf("ring phase = %s, want install while a live node has not acknowledged it", phase)
 	}
 
-	w.eventually("the end, without the silent node", func() bool {
+	w.eventually("the rotation has finished without the silent node", func() bool {
 		w.allNodesReport(silent)
 		return w.view().Keyring.GossipRing.Phase == keyring.RingStable
 	})
@@ -163,11 +161,11 @@ func TestTheGossipKeyIsReplacedBySchedule(t *testing.T) {
 	w.clock.advance(23 * time.Hour)
 	w.settled()
 	if got := w.ring(w.firstNode); len(got) != 1 {
-		t.Fatalf("a ring of %d before its time", len(got))
+		t.Fatalf("the ring has %d keys before the rotation is due, want 1", len(got))
 	}
 
 	w.clock.advance(time.Hour)
-	w.eventually("another key", func() bool {
+	w.eventually("the ring has only a new key", func() bool {
 		w.allNodesReport()
 		got := w.ring(w.firstNode)
 		return len(got) == 1 && !bytes.Equal(got[0], first)

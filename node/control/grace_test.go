@@ -56,7 +56,7 @@ func (w *world) outlastDeparture(j *joiner) {
 
 func (w *world) awaitRemoval(j *joiner) {
 	w.t.Helper()
-	w.eventually("its removal from all groups", func() bool { return len(w.view().Keyring.GroupsOf(j.id())) == 0 })
+	w.eventually("the node is removed from all recipient groups", func() bool { return len(w.view().Keyring.GroupsOf(j.id())) == 0 })
 }
 
 // rewrite sets a node's state and reason directly in the store, as another component of the leader would.
@@ -142,22 +142,22 @@ func TestOnlyAnOrderlyDepartureGetsAGrace(t *testing.T) {
 			c.ends(w, j)
 			if c.grace {
 				if w.settled(); !w.opens(j, keyring.GroupProxies) {
-					t.Error("the keys were replaced before the delay")
+					t.Error("the group key was replaced before the departure delay, want it kept until then")
 				}
 				w.pass(secrets.DepartureDelay)
 			}
 
 			w.awaitRemoval(j)
 			if bytes.Equal(known, w.secret(stays, keyring.SecretHandoff)) {
-				t.Error("the hand-off secret that it knows is still in use")
+				t.Error("the hand-off secret that the departed node knows is still in use, want it replaced")
 			}
 			for i, text := range texts {
 				if got := w.decrypts(stays, grace.Cookie, text); got != c.grace {
-					t.Errorf("text %d is decrypted: %t", i, got)
+					t.Errorf("earlier ciphertext %d decrypts = %t, want %v", i, got, c.grace)
 				}
 			}
 			if !c.grace {
-				w.eventually("the deletion of the earlier secrets", func() bool { return !w.hasEarlierSecrets() })
+				w.eventually("the earlier secrets are deleted", func() bool { return !w.hasEarlierSecrets() })
 			}
 		})
 	}
@@ -185,18 +185,18 @@ func TestTheWindowsOfAGrace(t *testing.T) {
 		t.Error("a proxy that lacks the last commit cannot finish a sign-in that another begins")
 	}
 	if w.clock.advance(grace.Overlap); behindDecrypts() {
-		t.Error("the earlier secret still encrypts")
+		t.Error("the earlier secret still encrypts after the overlap, want the new secret")
 	}
 	if w.clock.advance(time.Duration(grace.SignIn) - time.Second); !w.decrypts(stays, grace.SignIn, text) {
-		t.Error("a sign-in ends within its grace")
+		t.Error("a sign-in does not decrypt one second before its grace period ends, want it to")
 	}
 	if w.clock.advance(time.Second); w.decrypts(stays, grace.SignIn, text) || !w.decrypts(stays, grace.Cookie, text) {
-		t.Error("after the grace of sign-ins, only that of cookies must run")
+		t.Error("after the sign-in grace period, want the earlier secret rejected for sign-ins but still accepted for cookies")
 	}
 
 	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	if !w.decrypts(stays, grace.Cookie, text) {
-		t.Error("a rotation of the group's key has ended the grace")
+		t.Error("rotating the group key ended the cookie grace period, want it to continue")
 	}
 
 	for range 15 {
@@ -204,9 +204,9 @@ func TestTheWindowsOfAGrace(t *testing.T) {
 		w.allUpgradedNodesReport()
 	}
 	if w.decrypts(stays, grace.Cookie, text) {
-		t.Error("the grace of cookies does not end")
+		t.Error("cookies still decrypt with the earlier secret after 7.5 days, want the grace period over")
 	}
-	w.eventually("the deletion of the earlier secrets", func() bool { return !w.hasEarlierSecrets() })
+	w.eventually("the earlier secrets are deleted", func() bool { return !w.hasEarlierSecrets() })
 }
 
 // A node of release 0.3 knows only the current secret.
@@ -220,7 +220,7 @@ func TestBesideAnOlderNodeTheNewSecretEncryptsAtOnce(t *testing.T) {
 	text := w.encrypt(w.firstNode)
 	w.commit(store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, grace.ListName(keyring.SecretHandoff))}})
 	if !w.decrypts(w.firstNode, grace.SignIn, text) {
-		t.Error("it needs the earlier secrets")
+		t.Error("the ciphertext decrypts only with the earlier secrets, want it encrypted with the current secret")
 	}
 }
 
@@ -236,7 +236,7 @@ func TestRevokingANodeThatLeftLongAgoReplacesKeysOnce(t *testing.T) {
 	w.settled()
 	if got := w.view().Keyring.Groups[keyring.GroupProxies].Version; got != version+1 ||
 		bytes.Equal(handoff, w.secret(w.firstNode, keyring.SecretHandoff)) {
-		t.Errorf("version %d after %d, or the hand-off secret has stayed", got, version)
+		t.Errorf("group version = %d (was %d); want exactly one rotation and a new hand-off secret", got, version)
 	}
 }
 
@@ -249,7 +249,7 @@ func TestASecretIsNotWrittenWithTheKeyOfANodeThatLeft(t *testing.T) {
 	w.leaves(j)
 	must.Do(t, w.setSecret("new", []byte("x")))
 	if count := w.openedBy(known); count > 0 || !w.decrypts(w.firstNode, grace.SignIn, text) {
-		t.Errorf("it opens %d secrets, or there is no grace", count)
+		t.Errorf("the departed node's group key opens %d secrets; want 0, and earlier sign-ins still decryptable", count)
 	}
 }
 
@@ -273,7 +273,7 @@ func TestConstantDeparturesRotateHourlyAndRetireEachAssertionKey(t *testing.T) {
 		}
 	}
 	if len(signed) != 3 || !w.decrypts(stays, grace.Cookie, text) {
-		t.Errorf("these keys have signed: %q; or the first cookie is lost", signed)
+		t.Errorf("assertion keys that were active = %q; want 3, and the first cookie still decryptable", signed)
 	}
 }
 
@@ -292,19 +292,19 @@ func TestAnAnnouncedAssertionKeySurvivesADepartureAndGetsASuccessor(t *testing.T
 
 	must.Do(t, second2(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana", &iapmeshv1.RotateSigningKeysRequest{
 		Region: "us-east", Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION})))
-	w.eventually("an announced key", func() bool { return announced() != nil })
+	w.eventually("an assertion key is announced", func() bool { return announced() != nil })
 	known := announced().KID
 
 	w.leaves(j)
 	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
 	for _, wantKnown := range []bool{true, false} {
-		w.eventually("an announced key", func() bool { return announced() != nil })
+		w.eventually("an assertion key is announced", func() bool { return announced() != nil })
 		next := announced().KID
 		if (next == known) != wantKnown {
-			t.Fatalf("%s is announced; the proxy that left knows %s", next, known)
+			t.Fatalf("announced key = %s and the departed proxy knows %s, want them equal = %v", next, known, wantKnown)
 		}
 		w.clock.advance(3 * time.Minute)
-		w.eventually("it signs", func() bool {
+		w.eventually("the announced key is active", func() bool {
 			w.allNodesReport()
 			return w.view().Keyring.ActiveAssertionKey("us-east", "").KID == next
 		})
@@ -318,7 +318,7 @@ func TestARevokedAssertionKeyIsDeletedAfterADay(t *testing.T) {
 	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, kid, false)))
 
 	w.pass(keyring.ForgetSigningKeys)
-	w.eventually("the deletion of both halves", func() bool {
+	w.eventually("the key's record and its private key are deleted", func() bool {
 		k := w.view().Keyring
 		return k.SigningKeys[kid] == nil && k.Secrets[keyring.AssertionGroup("eu-west", "")+"/"+kid] == nil
 	})
@@ -350,11 +350,11 @@ func TestAPrivateRegionHasItsOwnGrace(t *testing.T) {
 	w.awaitRemoval(private[1])
 	w.awaitRemoval(public)
 	if !w.decrypts(private[0], grace.Cookie, inPlant) {
-		t.Error("a departure ends the sessions of the private region")
+		t.Error("an orderly departure made the private region's cookies undecryptable, want a grace period")
 	}
 
 	w.revokeNode(private[2])
 	if w.decrypts(private[0], grace.Cookie, inPlant) || !w.decrypts(w.firstNode, grace.Cookie, elsewhere) {
-		t.Error("the revocation of a private proxy must end the grace of its region, and no other")
+		t.Error("revoking a private proxy must end the grace period of its own region, and of no other")
 	}
 }

@@ -24,7 +24,7 @@ func TestOnlyTheRoleAggregatorIsAdded(t *testing.T) {
 	}
 
 	if role := control.RoleOf(iapmeshv1.NodeRoleService_AddNodeRole_FullMethodName); role != keyring.Owner {
-		t.Errorf("it needs the role %s", role)
+		t.Errorf("AddNodeRole requires the role %s, want owner", role)
 	}
 
 	wantKind(t, "a node of 0.2", add(iapmeshv1.Role_ROLE_AGGREGATOR), fault.Conflict, "upgrade it")
@@ -36,14 +36,14 @@ func TestOnlyTheRoleAggregatorIsAdded(t *testing.T) {
 	must.Do(t, add(iapmeshv1.Role_ROLE_AGGREGATOR))
 	must.Do(t, add(iapmeshv1.Role_ROLE_AGGREGATOR))
 	if roles := w.node(j).Roles; !slices.Equal(roles, []keyring.Role{keyring.RoleAggregator, keyring.RoleProxy}) {
-		t.Errorf("roles %v", roles)
+		t.Errorf("node roles = %v, want aggregator and proxy", roles)
 	}
 	if r := w.auditLog.with(audit.KindAdmin, "action", "node.add-role"); len(r) != 1 ||
 		r[0].Detail["role"] != "aggregator" {
-		t.Errorf("records: %v", r)
+		t.Errorf("node.add-role records = %v, want one for the role aggregator", r)
 	}
 	if used := w.view().FeaturesInUse(); len(used) > 0 {
-		t.Errorf("the way back to 0.2 has ended: %v", used)
+		t.Errorf("features in use = %v, want none so that a rollback to 0.2 stays possible", used)
 	}
 
 	must.Do(t, second(w.Provision.QuarantineNode(t.Context(),
@@ -72,7 +72,7 @@ func TestOnlyAControlNodeRecoversAnOwner(t *testing.T) {
 	}
 	if r := w.auditLog.with(audit.KindAdmin, "action", "admin.recover"); len(r) != 1 ||
 		r[0].Actor.Subject != "node/"+w.firstNode.id() {
-		t.Errorf("records: %v", r)
+		t.Errorf("admin.recover records = %v, want one by the first control node", r)
 	}
 
 	shown := func() bool {
@@ -82,11 +82,11 @@ func TestOnlyAControlNodeRecoversAnOwner(t *testing.T) {
 	}
 	must.Do(t, second(w.Provision.RevokeAdmin(t.Context(), &iapmeshv1.RevokeAdminRequest{Admin: "rescue", Reason: "x"})))
 	if !shown() {
-		t.Error("a revocation has ended the warning")
+		t.Error("revoking the recovered owner removed the warning about it, want the warning kept")
 	}
 
 	w.clock.advance(73 * time.Hour)
 	if shown() {
-		t.Error("the warning stays")
+		t.Error("the warning about the recovered owner is still shown after 73 hours, want it gone")
 	}
 }

@@ -50,7 +50,7 @@ func TestHandInCommitsDenialsThatOnlyTheViewHas(t *testing.T) {
 
 	for _, d := range denials {
 		if !w.view().Keyring.Refuses(&d) {
-			t.Errorf("%s %s %s was not committed", d.Kind, d.Value, d.State)
+			t.Errorf("denial of %s %s (state %q) is not in force after HandIn, want it committed", d.Kind, d.Value, d.State)
 		}
 	}
 }
@@ -67,7 +67,8 @@ func TestLostChangesSayWhatIsInForceNow(t *testing.T) {
 			return strings.Contains(w.Text, "in force again")
 		})
 		if listed != want || warned != want {
-			t.Errorf("%s: in force by the list: %v, by the warning: %v; want %v", when, listed, warned, want)
+			t.Errorf("%s: in force according to GetLostCommits = %v and according to the status warning = %v, want %v",
+				when, listed, warned, want)
 		}
 	}
 

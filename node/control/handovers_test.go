@@ -71,7 +71,7 @@ func TestApplyAnnouncesHandovers(t *testing.T) {
 			got := textsWithCode(w.write(name, steps[len(steps)-1], dryRun).Findings, diag.FindingHandover)
 			if tc.want == "" && len(got) > 0 ||
 				tc.want != "" && (len(got) != 1 || !strings.HasPrefix(got[0], "Zone/"+name+": "+tc.want)) {
-				t.Errorf("%s, dry run %t: got %q, want %q", name, dryRun, got, tc.want)
+				t.Errorf("%s, dry run = %t: handover findings = %q, want %q", name, dryRun, got, tc.want)
 			}
 		}
 	}
@@ -85,7 +85,7 @@ func TestRenamedServiceGetsOneHandoverWarning(t *testing.T) {
 
 	got := must.Get(w.Apply(t.Context(), "service/new", req)).Warnings
 	if len(got) != 1 || !strings.Contains(got[0], "Zone/w and 2 more: service/new takes over from service/old") {
-		t.Errorf("the warnings are %q", got)
+		t.Errorf("warnings = %q, want one that service/new takes over from service/old", got)
 	}
 }
 
@@ -125,12 +125,12 @@ func TestProvenance(t *testing.T) {
 
 	w.write("other", "ci2 file a", false)
 	if got := w.provenance("Zone/taken-back").SharedWith; got != "" {
-		t.Errorf("%s has applied its files without the resource, but still shares it", got)
+		t.Errorf("SharedWith = %s after that service applied its files without the resource, want it empty", got)
 	}
 
 	w.write("other", "- gap -", false)
 	if w.provenance("Zone/files").Complete {
-		t.Error("the history is complete despite a gap")
+		t.Error("provenance is marked Complete despite a gap in the history, want it incomplete")
 	}
 }
 
@@ -150,7 +150,8 @@ func TestFilesDoNotTakeRouteFromIngressController(t *testing.T) {
 		warnings := must.Get(w.Apply(t.Context(), "service/ci", apply(t, titledRoute(name, title)))).Warnings
 		warned := strings.Contains(strings.Join(warnings, "\n"), "the Ingress controller (service/ingress)")
 		if got := w.provenance("Route/" + name).IngressController; got != controller || warned != (got != "") {
-			t.Errorf("the controller is %q, want %q; warnings: %q", got, controller, warnings)
+			t.Errorf("IngressController = %q, want %q, with a warning only if it is set; warnings: %q",
+				got, controller, warnings)
 		}
 	}
 	check("Ingress", "service/ingress")
@@ -174,7 +175,8 @@ func TestScriptIsWarnedOfInheritedRevertButNotRefused(t *testing.T) {
 		resp := must.Get(w.config.Apply(txn.WithCaller(t.Context(), by), req))
 		got := textsWithCode(resp.Findings, diag.FindingInheritedRevert)
 		if len(got) != 1 || !strings.Contains(got[0], "by "+writerName("ana")) || len(revertsOf(resp)) > 0 {
-			t.Errorf("%s: the findings are %v", by, resp.Findings)
+			t.Errorf("apply by %s: findings = %v, want one inherited revert of ana's change and no ordinary revert",
+				by, resp.Findings)
 		}
 	}
 }

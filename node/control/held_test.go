@@ -103,11 +103,11 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	}
 
 	if _, _, _, err := w.Provision.ApproveKey(t.Context(), "admin/bob", awaiting.ID()); err == nil {
-		t.Error("a key that is held back was approved")
+		t.Error("a key that the restore holds back was approved, want an error")
 	}
 	for _, id := range []string{held.ID(), late.ID(), suspended.ID(), awaiting.ID()} {
 		if got := w.key(id).State; got != keyring.KeySuspended {
-			t.Errorf("key %s is %s", id, got)
+			t.Errorf("state of key %s = %s, want suspended", id, got)
 		}
 	}
 
@@ -120,23 +120,23 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(late.ID()))
 	must.Do(t, err)
 	if string(digest) != string(restore.Status(w.view()).ListDigest) {
-		t.Error("acts on what is not on the list changed it")
+		t.Error("the restore list's digest changed after actions on unlisted records, want it unchanged")
 	}
 
 	w.confirm()
 	if w.key(held.ID()).State != keyring.KeyActive || w.node(free).State != keyring.NodeActive ||
 		w.node(px).State != keyring.NodeRevoked || w.key(late.ID()).State != keyring.KeyRevoked {
-		t.Errorf("confirmed: %s, %s, %s, %s", w.key(held.ID()).State, w.node(free).State, w.node(px).State,
-			w.key(late.ID()).State)
+		t.Errorf("after the confirmation: held key %s, held node %s, revoked node %s, revoked key %s; want active, active, revoked, revoked",
+			w.key(held.ID()).State, w.node(free).State, w.node(px).State, w.key(late.ID()).State)
 	}
 
 	for _, name := range []string{"resume a key that was suspended", "lift a revocation"} {
 		if err := acts[name](); err != nil {
-			t.Errorf("%s, once the restoration is confirmed: %v", name, err)
+			t.Errorf("%s after the restore is confirmed: got error %v, want nil", name, err)
 		}
 	}
 	if _, _, _, err := w.Provision.ApproveKey(t.Context(), "admin/bob", awaiting.ID()); err != nil {
-		t.Errorf("approve, once the restoration is confirmed: %v", err)
+		t.Errorf("ApproveKey after the restore is confirmed: got error %v, want nil", err)
 	}
 }
 

@@ -84,7 +84,8 @@ func TestOneProcessSpeaksForANode(t *testing.T) {
 		select {
 		case err = <-refused:
 			if said < 2 {
-				t.Errorf("refused after %d reports of the first: these may have been on their way before", said)
+				t.Errorf("the second process was refused after %d reports of the first, want at least 2 because earlier ones may have been in flight",
+					said)
 			}
 		default:
 			first.says()

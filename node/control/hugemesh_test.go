@@ -52,6 +52,6 @@ func TestNoMeshIsTooLargeToRevokeIn(t *testing.T) {
 	must.Do(t, err)
 
 	if w.key(secret.ID()).State != keyring.KeyRevoked || w.view().Keyring.Blocked("dev/eve") == nil {
-		t.Error("not revoked")
+		t.Error("the key is not revoked or dev/eve is not blocked, want both")
 	}
 }

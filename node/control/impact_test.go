@@ -29,6 +29,6 @@ func TestDeletingSettingsWarnsCallerOfLockout(t *testing.T) {
 	must.Do(t, err)
 
 	if !strings.Contains(strings.Join(applied.Warnings, "\n"), "you (sso/1) lose the owner role") {
-		t.Errorf("warnings: %q", applied.Warnings)
+		t.Errorf("warnings = %q, want one that the caller loses the owner role", applied.Warnings)
 	}
 }

@@ -51,7 +51,7 @@ func TestDeletingResourceInUseListsReferrersOnce(t *testing.T) {
 		_, err := w.Delete(t.Context(), "admin/ana", ref)
 		wantKind(t, "delete "+ref.String(), err, fault.Invalid, ref.String()+" is still used by "+referrers+":")
 		if strings.Contains(fmt.Sprint(err), "\n") {
-			t.Errorf("delete %s: more than one problem: %v", ref, err)
+			t.Errorf("delete %s: error = %v, want a single line that reports one problem", ref, err)
 		}
 	}
 
@@ -62,6 +62,6 @@ func TestDeletingResourceInUseListsReferrersOnce(t *testing.T) {
 	wantKind(t, "the deletion", err, fault.Invalid, "IdentityProvider/sso is still used by "+routes)
 	wantKind(t, "the new route", err, fault.Invalid, `there is no IdentityProvider "nowhere"`)
 	if objects := fault.InfoOf(err).Objects; !slices.Contains(objects, "route/r15") {
-		t.Errorf("objects: %q", objects)
+		t.Errorf("objects of the error = %q, want them to include route/r15", objects)
 	}
 }

@@ -40,7 +40,7 @@ func (w *world) jump(d time.Duration) {
 // store.
 func (w *world) stored() (all map[string]string) {
 	w.t.Helper()
-	w.eventually("that the state rests", func() bool {
+	w.eventually("the stored state has stopped changing", func() bool {
 		before := all
 		w.allUpgradedNodesReport()
 		w.settled()
@@ -93,7 +93,7 @@ func TestAJumpOfTheClockChangesNoRecord(t *testing.T) {
 		for _, d := range []time.Duration{jump, -jump} {
 			w.jump(d)
 			if diff := cmp.Diff(before, w.stored()); diff != "" {
-				t.Fatalf("after a jump of %s: %s", d, diff)
+				t.Fatalf("the stored state changed after a clock jump of %s (-before +after):\n%s", d, diff)
 			}
 		}
 	}
@@ -105,7 +105,7 @@ func TestAJumpOfTheClockChangesNoRecord(t *testing.T) {
 		fault.Denied, "expired")
 
 	w.clock.advance(nodeclock.Hold)
-	w.eventually("that the work is done when the time is confirmed", func() bool {
+	w.eventually("the leader has expired and rotated records after the new time was confirmed", func() bool {
 		w.allUpgradedNodesReport()
 		k := w.view().Keyring
 		return w.key(key).State == keyring.KeyExpired && k.Revocations[keyring.RevokeSession]["early"] == nil &&
@@ -156,16 +156,16 @@ func TestDatesOfTheFutureAreCorrected(t *testing.T) {
 	// Nodes replace their certificates themselves, and no decision depends on the other two fields.
 	want := []string{"Node.CertExpiresAt", "Secret.At", "Use.At"}
 	if diff := cmp.Diff(want, slices.Sorted(maps.Keys(found))); diff != "" {
-		t.Errorf("fields with a time of the future: %s", diff)
+		t.Errorf("fields that still hold a future timestamp (-want +got):\n%s", diff)
 	}
 
 	if left := w.key(key).ExpiresAt.Sub(now); left != time.Hour {
-		t.Errorf("a key for an hour lasts %s", left)
+		t.Errorf("remaining lifetime of the key = %s, want 1h", left)
 	}
 	w.wantFor("approved while the clock was ahead", time.Hour)
 	for _, c := range chain {
 		if now.Before(c.NotBefore) {
-			t.Errorf("the certificate of %s is valid from %s", c.Subject, c.NotBefore)
+			t.Errorf("the certificate of %s is not valid before %s, want it to be valid now", c.Subject, c.NotBefore)
 		}
 	}
 }
@@ -181,7 +181,7 @@ func TestARevocationByAClockThatIsBehindLasts(t *testing.T) {
 
 	if r := w.view().Keyring.Revocations[keyring.RevokeSession]["stolen"]; r == nil ||
 		r.ExpiresAt.Sub(w.clock.now()) < keyring.MaxSession {
-		t.Errorf("the revocation: %+v", r)
+		t.Errorf("revocation after the clock was corrected = %+v, want it to last at least MaxSession", r)
 	}
 }
 
@@ -202,10 +202,10 @@ func TestAJumpIsNotConfirmedAgainstTheOtherNodes(t *testing.T) {
 	}
 
 	if runWith(-oneDay) != oneDay {
-		t.Error("the leader has confirmed its own clock against a proxy")
+		t.Error("the leader confirmed its clock jump although a proxy still reports the old time")
 	}
 	if runWith(oneDay) != 0 { // a proxy whose clock is even further ahead does not dispute that the time has passed
-		t.Error("the jump is never confirmed")
+		t.Error("the clock jump is still unconfirmed, want it confirmed when the proxy's clock is ahead")
 	}
 }
 
@@ -217,11 +217,11 @@ func TestAClockThatStaysBehindIsBelievedInTheEnd(t *testing.T) {
 
 	w.jump(-oneDay)
 	if at := w.WriteTime(); at.Before(before) {
-		t.Errorf("it writes %s after %s", at, before)
+		t.Errorf("write time after a backward jump = %s, want it not before the earlier write time %s", at, before)
 	}
 
 	w.clock.advance(nodeclock.Hold)
 	if at := w.WriteTime(); !at.Equal(w.clock.now().Round(0)) {
-		t.Errorf("it writes %s, and the clock says %s", at, w.clock.now())
+		t.Errorf("write time after the hold period = %s, want the clock's time %s", at, w.clock.now())
 	}
 }

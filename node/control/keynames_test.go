@@ -51,7 +51,7 @@ func (w *world) wantNodes(want keyring.NodeState, nodes ...*joiner) {
 	w.t.Helper()
 	for _, j := range nodes {
 		if n := w.node(j); n.State != want {
-			w.t.Errorf("node %s is %s, want %s", n.Name, n.State, want)
+			w.t.Errorf("state of node %s = %s, want %s", n.Name, n.State, want)
 		}
 	}
 }
@@ -76,17 +76,17 @@ func TestRevokeByNameCoversRotationChain(t *testing.T) {
 	_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: "edge", Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})
 	if err != nil || len(blast.Nodes) != 2 {
-		t.Errorf("dry run: %v, %v; want two nodes", blast, err)
+		t.Errorf("dry run of the revocation = %v, %v; want two affected nodes", blast, err)
 	}
 	w.wantNodes(keyring.NodeActive, early, late)
 
 	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	w.wantNodes(keyring.NodeQuarantined, early, late)
 	if w.view().Keyring.SigningKeysOf(gone.id())[0].Verifies() {
-		t.Error("the sessions of the node that has left are still valid")
+		t.Error("the session key of the node that left still verifies, want it revoked")
 	}
 	if k, err := w.view().Keyring.FindKey("edge"); err != nil || k.ID != active.ID() {
-		t.Errorf("the name finds %v, %v", k, err)
+		t.Errorf("FindKey(edge) = %v, %v; want the key that was active last", k, err)
 	}
 }
 
@@ -105,7 +105,8 @@ func TestRevokeByNameKeepsEarlierRevocations(t *testing.T) {
 
 	w.wantNodes(keyring.NodeQuarantined, j)
 	if w.written(state.KeyPath(current.ID())) != written || w.key(old.ID()).Cascade != keyring.CascadeQuarantine {
-		t.Errorf("cascades %s and %s", w.key(current.ID()).Cascade, w.key(old.ID()).Cascade)
+		t.Errorf("cascades of the current and the old key = %s and %s, want the current key not rewritten and the old key quarantined",
+			w.key(current.ID()).Cascade, w.key(old.ID()).Cascade)
 	}
 }
 
@@ -123,7 +124,7 @@ func TestRevokeByNameAfterReuse(t *testing.T) {
 	w.wantKeys(keyring.KeyRevoked, stillWorks, current)
 	resp, err := w.Provision.GetLineage(t.Context(), &iapmeshv1.GetLineageRequest{Key: "edge"})
 	if resp.GetLineage().GetKey() != current.ID() {
-		t.Errorf("lineage: %v, %v", resp, err)
+		t.Errorf("GetLineage(edge) = %v, %v; want the lineage of the newest key with that name", resp, err)
 	}
 
 	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KILL)
@@ -183,7 +184,7 @@ func TestRevokeByNameWithChainLongerThanCommit(t *testing.T) {
 		named += len(strings.Fields(r.Detail["nodes"]))
 	}
 	if len(records) != len(keys) || named != len(nodes) {
-		t.Errorf("%d records name %d nodes, want %d and %d", len(records), named, len(keys), len(nodes))
+		t.Errorf("%d audit records name %d nodes, want %d records and %d nodes", len(records), named, len(keys), len(nodes))
 	}
 }
 
@@ -205,7 +206,7 @@ func TestRevokeByNameRacesWithRotation(t *testing.T) {
 
 		for _, k := range w.view().Keyring.Keys {
 			if k.Name == "edge" && k.State != keyring.KeyRevoked {
-				t.Fatalf("key %s is %s", k.ID, k.State)
+				t.Fatalf("state of key %s = %s, want revoked", k.ID, k.State)
 			}
 		}
 	}

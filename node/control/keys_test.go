@@ -37,7 +37,8 @@ func TestAKeyIsIssuedOnceAndRotated(t *testing.T) {
 	must.Do(t, err)
 	if before.State != keyring.KeyRetiring || before.Successor != next.ID() ||
 		after.Predecessor != secret.ID() || after.Name != "fleet" {
-		t.Errorf("rotated %+v to %+v", before, after)
+		t.Errorf("RotateKey returned old key %+v and new key %+v, want a retiring key linked to a successor named fleet",
+			before, after)
 	}
 
 	w.joined(secret, "in-grace", "eu-west")
@@ -48,7 +49,7 @@ func TestAKeyIsIssuedOnceAndRotated(t *testing.T) {
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "too-late", "eu-west").attempt())
 	wantKind(t, "after the grace", err, fault.Denied, "use its successor "+next.ID())
 	if w.node(old).State != keyring.NodeActive {
-		t.Errorf("a node of the rotated key is %s", w.node(old).State)
+		t.Errorf("state of a node that joined with the retired key = %s, want active", w.node(old).State)
 	}
 
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
@@ -57,10 +58,10 @@ func TestAKeyIsIssuedOnceAndRotated(t *testing.T) {
 
 	if rs := w.auditLog.with(audit.KindRotation, "action", "key.rotate"); len(rs) != 1 ||
 		rs[0].Detail["successor"] != next.ID() || rs[0].Actor.Subject != "admin/ana" {
-		t.Errorf("records: %+v", rs)
+		t.Errorf("key.rotate audit records = %+v, want one by admin/ana that names the successor", rs)
 	}
 	if got := provision.Keys(w.view()); len(got) != 3 || got[0].ID != next.ID() {
-		t.Errorf("%d keys, want the newest first", len(got))
+		t.Errorf("Keys returned %d keys, want 3 with the newest first", len(got))
 	}
 }
 
@@ -90,7 +91,7 @@ func TestANameMeansOneKey(t *testing.T) {
 		SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(time.Hour)})
 	must.Do(t, err)
 	if after.Name != "fleet" {
-		t.Errorf("the successor is called %s", after.Name)
+		t.Errorf("name of the successor = %s, want fleet", after.Name)
 	}
 	wantKind(t, "beside a rotated one", again(), fault.Conflict,
 		next.ID()+` already has the name "fleet" and is active`)
@@ -123,23 +124,24 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: cascade})
 			must.Do(t, err)
 			if w.view().Revision != before || len(w.auditLog.with(audit.KindRevocation, "action", "key.revoke")) != 0 {
-				t.Error("a dry run wrote something")
+				t.Error("the dry run changed the state or wrote an audit record, want no writes")
 			}
 
 			_, affected, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: cascade, Reason: "leaked"})
 			must.Do(t, err)
 			if len(blast.Nodes) != len(affected) || (len(affected) == 1) != (want != keyring.NodeActive) {
-				t.Errorf("the dry run said %d nodes, it was %d", len(blast.Nodes), len(affected))
+				t.Errorf("the dry run listed %d nodes and the revocation affected %d, want both to be 1 if the cascade removes nodes and 0 otherwise",
+					len(blast.Nodes), len(affected))
 			}
 			if w.key(secret.ID()).State != keyring.KeyRevoked || w.node(j).State != want ||
 				w.node(bystander).State != keyring.NodeActive {
-				t.Errorf("key %s, node %s, bystander %s", w.key(secret.ID()).State, w.node(j).State,
-					w.node(bystander).State)
+				t.Errorf("states: key %s, its node %s, unrelated node %s; want revoked, %v, active",
+					w.key(secret.ID()).State, w.node(j).State, w.node(bystander).State, want)
 			}
 			if rs := w.auditLog.with(audit.KindRevocation, "action", "key.revoke"); len(rs) != 1 ||
 				rs[0].Detail["reason"] != "leaked" {
-				t.Errorf("records: %+v", rs)
+				t.Errorf("key.revoke audit records = %+v, want one with the reason \"leaked\"", rs)
 			}
 
 			if want == keyring.NodeActive {
@@ -148,7 +150,7 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 
 			for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
 				if k.Verifies() {
-					t.Errorf("its session key is %s: what it signed still counts", k.State)
+					t.Errorf("the node's session key is %s and still verifies, want it revoked", k.State)
 				}
 			}
 
@@ -164,20 +166,20 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 			must.Do(t, err)
 			for name, s := range w.view().Keyring.Secrets {
 				if _, err := seal.OpenSecret(key, *s); err == nil {
-					t.Errorf("the old key opens %s", name)
+					t.Errorf("the old group key still decrypts secret %s, want it re-encrypted", name)
 				}
 			}
 			got, err := (seal.Member{Node: bystander.id(), Key: bystander.sealing}).Open(w.view().Keyring,
 				keyring.GroupProxies, keyring.UserSecret("okta"))
 			if err != nil || string(got) != "s3cret" {
-				t.Errorf("a member that stayed opens %q, %v", got, err)
+				t.Errorf("secret as decrypted by a remaining member = %q, %v; want \"s3cret\"", got, err)
 			}
 
 			now := w.view().Keyring.ActiveAssertionKey("eu-west", "")
 			switch first := w.view().Keyring.SigningKeys[assertion.KID]; want {
 			case keyring.NodeQuarantined: // an ordinary rotation is requested, so existing assertions stay valid
 				if now == nil || now.KID != assertion.KID || !now.RotateRequested {
-					t.Errorf("assertion key: %+v, want a successor asked for", now)
+					t.Errorf("active assertion key = %+v, want the same key with a rotation requested", now)
 				}
 			case keyring.NodeRevoked: // the key that the node held is revoked immediately
 				if now == nil || now.KID == assertion.KID || first.State != keyring.SigningRevoked {
@@ -205,23 +207,24 @@ func TestALargeCascade(t *testing.T) {
 	if rotating, _, err := w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION}); err != nil ||
 		len(rotating) != nodes+1 {
-		t.Errorf("%d session keys rotate, %v", len(rotating), err)
+		t.Errorf("RotateSigningKeys rotates %d session keys (error %v), want %d for the proxies plus one for the first node",
+			len(rotating), err, nodes)
 	}
 
 	_, affected, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	must.Do(t, err)
 	if len(affected) != nodes {
-		t.Errorf("%d nodes, want %d", len(affected), nodes)
+		t.Errorf("RevokeKey affected %d nodes, want %d", len(affected), nodes)
 	}
 
 	for _, n := range w.view().Keyring.NodesUnder(secret.ID()) {
 		if n.State != keyring.NodeRevoked {
-			t.Errorf("node %s is %s", n.ID, n.State)
+			t.Errorf("state of node %s = %s, want revoked", n.ID, n.State)
 		}
 	}
 	if rs := w.auditLog.with(audit.KindRevocation, "action", "key.revoke"); len(rs) != 1 {
-		t.Errorf("%d records", len(rs))
+		t.Errorf("key.revoke audit records = %d, want 1", len(rs))
 	}
 }
 
@@ -247,7 +250,7 @@ func TestQuorumIsNeverRevoked(t *testing.T) {
 
 	if w.node(w.firstNode).State != keyring.NodeActive || w.node(second).State != keyring.NodeActive ||
 		w.key(w.boot.ID()).State != keyring.KeyActive {
-		t.Error("something was revoked all the same")
+		t.Error("a denied revocation changed a control node or the bootstrap key, want all of them still active")
 	}
 
 	// With another control node that could lead, the error suggests a leadership transfer.
@@ -270,7 +273,7 @@ func TestControlNodesBecomeMembersOfAll(t *testing.T) {
 	j := w.joined(w.boot, "control-2", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
 
 	if !w.opens(j, keyring.GroupControl) || !w.opens(j, keyring.GroupGossip) {
-		t.Error("it cannot open what it needs at once")
+		t.Error("the new control node cannot decrypt the control and gossip groups right after joining")
 	}
 	for _, group := range []string{keyring.GroupProxies, keyring.AssertionGroup("us-east", ""),
 		keyring.AssertionGroup("eu-west", "")} {
@@ -281,12 +284,12 @@ func TestControlNodesBecomeMembersOfAll(t *testing.T) {
 	must.Do(t, second(w.Provision.Leave(t.Context(), proxy.id())))
 	w.outlastDeparture(proxy)
 	slot := keyring.AssertionGroup("us-east", "")
-	w.eventually("the slot without its proxy",
+	w.eventually("only the control nodes can decrypt the region's assertion group",
 		func() bool { return !w.opens(proxy, slot) && w.opens(j, slot) && w.opens(w.firstNode, slot) })
 
 	back := w.joined(w.boot, "web-2", "us-east")
 	if !w.opens(back, slot) {
-		t.Error("the next proxy of the region opens nothing")
+		t.Error("a new proxy in the region cannot decrypt the region's assertion group")
 	}
 }
 
@@ -313,21 +316,23 @@ func TestSecrets(t *testing.T) {
 	must.Do(t, err)
 	if got, err := member.Open(w.view().Keyring, keyring.GroupProxies,
 		keyring.UserSecret("handoff")); err != nil || string(got) != "mine" || len(own) != 32 {
-		t.Errorf("%q, %v; the leader's %d bytes", got, err, len(own))
+		t.Errorf("user secret = %q, %v, and the internal secret has %d bytes; want \"mine\" and 32 bytes",
+			got, err, len(own))
 	}
 
 	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("later"))))
 	if got, err := member.Open(w.view().Keyring, keyring.GroupProxies,
 		keyring.UserSecret("handoff")); err != nil || string(got) != "later" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("user secret after the update = %q, %v; want \"later\"", got, err)
 	}
 
 	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
-	w.eventually("new version", func() bool { return !w.opens(proxy, keyring.GroupProxies) })
+	w.eventually("the revoked proxy can no longer decrypt the proxies' group", func() bool { return !w.opens(proxy, keyring.GroupProxies) })
 	if fresh, err := (seal.Member{Node: w.firstNode.id(), Key: w.firstNode.sealing}).Open(w.view().Keyring,
 		keyring.GroupProxies, keyring.SecretHandoff); err != nil || slices.Equal(fresh, own) {
-		t.Errorf("hand-off key %v: %v: want another than the revoked node knows", len(fresh), err)
+		t.Errorf("hand-off key after the revocation has %v bytes (error %v), want a key that differs from the one the revoked node knows",
+			len(fresh), err)
 	}
 }
 
@@ -359,7 +364,7 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 	kid := keyring.SigningKID(keyring.SigningSession, public(next))
 	k := w.view().Keyring.SigningKeys[kid]
 	if k.State != keyring.SigningAnnounced {
-		t.Fatalf("announced key is %s", k.State)
+		t.Fatalf("state of the new key = %s, want announced", k.State)
 	}
 
 	w.Reports.Set(slow.id(), &iapmeshv1.NodeReport{Revision: &iapmeshv1.Revision{Epoch: old.Revision.Epoch,
@@ -367,31 +372,31 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 	w.allNodesReport(slow, dead)
 	if r := w.Secrets.Readiness(w.view(), k); !slices.Equal(r.Waiting, []string{slow.id()}) ||
 		!slices.Equal(r.Behind, []string{dead.id()}) || r.Ready {
-		t.Errorf("acknowledged by those who serve it: %+v", r)
+		t.Errorf("readiness = %+v, want not ready, waiting for the slow node, with the dead node behind", r)
 	}
 	w.settled()
 	if w.view().Keyring.SigningKeys[kid].State != keyring.SigningAnnounced {
-		t.Error("it signs, though a live node cannot verify it")
+		t.Error("the key left the announced state although a live node cannot verify it yet")
 	}
 
 	w.allNodesReport(dead)
-	w.eventually("promotion, the dead one notwithstanding", func() bool {
+	w.eventually("the new key is active although the dead node has not acknowledged it", func() bool {
 		return w.view().Keyring.SigningKeys[kid].State == keyring.SigningActive &&
 			w.view().Keyring.SigningKeys[first.KID].State == keyring.SigningVerifyOnly
 	})
 	// The audit record is written after the commit, so wait for it.
-	w.eventually("its record", func() bool { return len(w.auditLog.with(audit.KindRotation, "kid", kid)) > 0 })
+	w.eventually("the rotation has an audit record", func() bool { return len(w.auditLog.with(audit.KindRotation, "kid", kid)) > 0 })
 	if rs := w.auditLog.with(audit.KindRotation, "kid", kid); len(rs) != 1 || rs[0].Detail["to"] != "active" {
-		t.Errorf("records: %+v", rs)
+		t.Errorf("rotation audit records = %+v, want one for the transition to active", rs)
 	}
 
-	w.eventually("its predecessor's end", func() bool {
+	w.eventually("the previous key is destroyed", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport(dead)
 		return w.view().Keyring.SigningKeys[first.KID].State == keyring.SigningDestroyed
 	})
 	w.clock.advance(keyring.ForgetSigningKeys)
-	w.eventually("that its record is gone, too",
+	w.eventually("the record of the previous key is deleted",
 		func() bool { return w.view().Keyring.SigningKeys[first.KID] == nil })
 }
 
@@ -412,12 +417,12 @@ func TestAKeyOutlivesItsHoldersIgnorance(t *testing.T) {
 
 	w.allNodesReport() // every node acknowledges both new keys; one node is partitioned right afterwards
 	is := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[old[j]].State }
-	w.eventually("both to be put down", func() bool {
+	w.eventually("both old keys are verify-only", func() bool {
 		return is(near) == keyring.SigningVerifyOnly &&
 			is(away) == keyring.SigningVerifyOnly
 	})
 
-	w.eventually("the end of the key whose holder knows", func() bool {
+	w.eventually("the old key of the connected node is destroyed", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport(away)
 		return is(near) == keyring.SigningDestroyed
@@ -427,10 +432,11 @@ func TestAKeyOutlivesItsHoldersIgnorance(t *testing.T) {
 	w.allNodesReport(away)
 	w.settled()
 	if is(away) != keyring.SigningVerifyOnly {
-		t.Errorf("a key is %s while its holder may still sign with it", is(away))
+		t.Errorf("state of the partitioned node's old key = %s, want verify-only while the node may still sign with it",
+			is(away))
 	}
 
-	w.eventually("its end, once its holder knows", func() bool {
+	w.eventually("the old key of the reconnected node is destroyed", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport()
 		return is(away) == keyring.SigningDestroyed
@@ -446,7 +452,7 @@ func TestAssertionKeysRotate(t *testing.T) {
 		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION,
 			Region: "eu-west"})
 	if err != nil || !slices.Equal(kids, []string{first.KID}) {
-		t.Fatalf("rotating %v, %v", kids, err)
+		t.Fatalf("RotateSigningKeys = %v, %v; want only the active assertion key of eu-west", kids, err)
 	}
 
 	var next *keyring.SigningKey
@@ -461,12 +467,12 @@ func TestAssertionKeysRotate(t *testing.T) {
 	w.allNodesReport()
 	if r := w.Secrets.Readiness(w.view(), next); !r.NotBefore.Equal(next.AnnouncedAt.Add(2*keyring.JWKSMaxAge)) ||
 		r.Ready {
-		t.Errorf("readiness: %+v", r)
+		t.Errorf("readiness = %+v, want not ready until twice JWKSMaxAge after the announcement", r)
 	}
 
 	secret := keyring.AssertionGroup("eu-west", "") + "/" + first.KID
 	if w.view().Keyring.Secrets[secret] == nil {
-		t.Fatal("the private half is not there")
+		t.Fatal("the private key of the first assertion key is missing from the stored secrets")
 	}
 
 	w.clock.advance(2 * keyring.JWKSMaxAge)
@@ -476,7 +482,7 @@ func TestAssertionKeysRotate(t *testing.T) {
 
 	w.clock.advance(keyring.AssertionTokenLife + keyring.Skew)
 	w.allNodesReport()
-	w.eventually("the end of the first", func() bool {
+	w.eventually("the first assertion key and its secret are destroyed", func() bool {
 		return w.view().Keyring.SigningKeys[first.KID].State == keyring.SigningDestroyed &&
 			w.view().Keyring.Secrets[secret] == nil
 	})
@@ -489,7 +495,7 @@ func TestAssertionKeysRotate(t *testing.T) {
 	wantKind(t, "of nowhere", err, fault.NotFound, "no active signing key")
 
 	w.clock.advance(25 * time.Hour) // keys also rotate because of their age
-	w.eventually("the daily rotation", func() bool {
+	w.eventually("the daily rotation has started", func() bool {
 		return w.view().Keyring.SigningKeys[next.KID].State != keyring.SigningActive || announced(w)
 	})
 }
@@ -523,10 +529,10 @@ func TestRacingAnnouncements(t *testing.T) {
 		if err := <-errs; err == nil {
 			won++
 		} else if !fault.Is(err, fault.Conflict) {
-			t.Errorf("%v", err)
+			t.Errorf("AnnounceSigningKey: got error %v, want success or Conflict", err)
 		}
 	}
 	if won != 1 {
-		t.Errorf("%d keys are announced", won)
+		t.Errorf("successful announcements = %d, want 1", won)
 	}
 }

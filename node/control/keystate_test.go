@@ -33,13 +33,15 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	k, at, err := w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "under investigation")
 	must.Do(t, err)
 	if k.State != keyring.KeySuspended || at.IsZero() || w.key(secret.ID()).Reason != "under investigation" {
-		t.Errorf("%+v at %v", k, at)
+		t.Errorf("SuspendKey = %+v at revision %v, want a suspended key with the reason stored and a non-zero revision",
+			k, at)
 	}
 
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "meanwhile", "eu-west").attempt())
 	wantKind(t, "join", err, fault.Denied, "suspended by an operator")
 	if _, err := w.Provision.Confirm(t.Context(), before.id()); err != nil || w.node(before).State != keyring.NodeActive {
-		t.Errorf("who had joined: %v, %v", w.node(before).State, err)
+		t.Errorf("node that joined before the suspension: state %v, Confirm error %v; want active and no error",
+			w.node(before).State, err)
 	}
 	_, _, err = w.Provision.SuspendKey(t.Context(), "admin/ana", secret.ID(), "")
 	wantKind(t, "again", err, fault.Conflict, "it is suspended")
@@ -47,7 +49,7 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	k, _, err = w.Provision.ResumeKey(t.Context(), "admin/ben", secret.ID())
 	must.Do(t, err)
 	if k.State != keyring.KeyActive || k.Reason != "" {
-		t.Errorf("resumed: %+v", k)
+		t.Errorf("ResumeKey = %+v, want an active key without a reason", k)
 	}
 	w.joined(secret, "after", "eu-west")
 
@@ -57,17 +59,17 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	k, _, err = w.Provision.ResumeKey(t.Context(), "admin/ana", "fleet")
 	must.Do(t, err)
 	if k.State != keyring.KeyExpired {
-		t.Errorf("resumed after its time: %s", k.State)
+		t.Errorf("state of a key that is resumed after its expiry = %s, want expired", k.State)
 	}
 
 	for action, by := range map[string]string{"key.suspend": "admin/ana", "key.resume": "admin/ben"} {
 		if rs := w.auditLog.with(audit.KindAdmin, "action", action); len(rs) != 2 || rs[0].Actor.Subject != by ||
 			rs[0].Detail["key"] != secret.ID() {
-			t.Errorf("%s: records %+v", action, rs)
+			t.Errorf("%s audit records = %+v, want two, the first by %v and for this key", action, rs, by)
 		}
 	}
 	if rs := w.auditLog.with(audit.KindAdmin, "reason", "under investigation"); len(rs) != 1 {
-		t.Errorf("%d records have the reason", len(rs))
+		t.Errorf("audit records with the suspension reason = %d, want 1", len(rs))
 	}
 
 	_, _, err = w.Provision.ResumeKey(t.Context(), "admin/ana", "nine")
@@ -81,17 +83,17 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 	w := start(t)
 	early := w.issue(grantsControl)
 	if s := w.key(early.ID()).State; s != keyring.KeyActive {
-		t.Errorf("without the setting: %s", s)
+		t.Errorf("state of a control key without the approval setting = %s, want active", s)
 	}
 
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
 	if s := w.key(w.issue(nil).ID()).State; s != keyring.KeyActive {
-		t.Errorf("a key for proxies: %s", s)
+		t.Errorf("state of a proxy-only key = %s, want active", s)
 	}
 
 	secret := w.issue(grantsControl)
 	if k := w.key(secret.ID()); !k.AwaitsApproval() || w.key(early.ID()).State != keyring.KeyActive {
-		t.Errorf("%+v", k)
+		t.Errorf("new control key = %+v, want it to await approval while the earlier key stays active", k)
 	}
 	_, err := w.Provision.Join(t.Context(), newJoiner(t, secret, "web-1", "eu-west").attempt())
 	wantKind(t, "join", err, fault.Denied, "awaits the approval of another administrator than admin/ana")
@@ -102,7 +104,8 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 	must.Do(t, err)
 	if approved.State != keyring.KeyActive || approved.ApprovedBy != "admin/ben" ||
 		approved.ApprovedAt.IsZero() || predecessor != nil {
-		t.Errorf("approved: %+v, %+v", approved, predecessor)
+		t.Errorf("ApproveKey = %+v with predecessor %+v, want an active key approved by admin/ben and no predecessor",
+			approved, predecessor)
 	}
 	w.joined(secret, "web-1", "eu-west")
 
@@ -110,21 +113,21 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 	wantKind(t, "again", err, fault.Conflict, "is not awaiting approval")
 	if rs := w.auditLog.with(audit.KindAdmin, "action", "key.approve"); len(rs) != 1 ||
 		rs[0].Actor.Subject != "admin/ben" || rs[0].Detail["issued_by"] != "admin/ana" {
-		t.Errorf("records: %+v", rs)
+		t.Errorf("key.approve audit records = %+v, want one by admin/ben with issued_by admin/ana", rs)
 	}
 
 	// A key that was issued under the setting still needs approval after the setting is removed.
 	waiting := w.issue(grantsControl)
 	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Settings", Name: "mesh"})))
 	if s := w.key(w.issue(grantsControl).ID()).State; s != keyring.KeyActive {
-		t.Errorf("after the setting: %s", s)
+		t.Errorf("state of a control key issued after the setting was removed = %s, want active", s)
 	}
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, waiting, "web-2", "eu-west").attempt())
 	wantKind(t, "join", err, fault.Denied, "awaits the approval")
 
 	asked := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.NeedsApproval = true })
 	if k := w.key(asked.ID()); !k.AwaitsApproval() {
-		t.Errorf("asked for by the request: %+v", k)
+		t.Errorf("key issued with NeedsApproval = %+v, want it to await approval", k)
 	}
 }
 
@@ -145,7 +148,8 @@ func TestASuccessorThatAwaitsApprovalTakesNothingOver(t *testing.T) {
 	must.Do(t, err)
 	if before.State != keyring.KeyActive || before.Successor != "" || !after.AwaitsApproval() ||
 		after.Predecessor != secret.ID() {
-		t.Errorf("%+v, then %+v", before, after)
+		t.Errorf("RotateKey returned old key %+v and new key %+v, want the old key still active and the new key awaiting approval",
+			before, after)
 	}
 
 	w.joined(secret, "meanwhile", "eu-west")
@@ -161,7 +165,8 @@ func TestASuccessorThatAwaitsApprovalTakesNothingOver(t *testing.T) {
 	must.Do(t, err)
 	if approved.ID != next.ID() || approved.State != keyring.KeyActive || old.State != keyring.KeyRetiring ||
 		old.GraceUntil != approved.ApprovedAt.Add(time.Hour) {
-		t.Errorf("%+v after %+v", approved, old)
+		t.Errorf("ApproveKey returned new key %+v and old key %+v, want the new key active and the old key retiring for an hour from the approval",
+			approved, old)
 	}
 
 	w.joined(secret, "in-grace", "eu-west")
@@ -192,7 +197,7 @@ func TestWithoutAConfigurationNoKeyGrantsControl(t *testing.T) {
 		Hash: make([]byte, 32)}}}
 	at, err := w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutManifest(m)}})
 	must.Do(t, err)
-	w.eventually("the manifest", func() bool { return !w.view().Revision.Before(at) })
+	w.eventually("the view includes the broken manifest", func() bool { return !w.view().Revision.Before(at) })
 
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)), Name: "controls"}
 	grantsControl(req)
@@ -200,7 +205,7 @@ func TestWithoutAConfigurationNoKeyGrantsControl(t *testing.T) {
 	wantKind(t, "issue", err, fault.Unavailable, "the configuration is not in force")
 
 	if k := w.key(w.issue(nil).ID()); k.State != keyring.KeyActive {
-		t.Errorf("a key for proxies: %s", k.State)
+		t.Errorf("state of a proxy-only key = %s, want active", k.State)
 	}
 }
 

@@ -48,7 +48,8 @@ func TestARuleWithTenThousandAddresses(t *testing.T) {
 	got, err := w.Resources(t.Context(), "Route", "r")
 	must.Do(t, err)
 	if !d.Allow || !bytes.Equal(got.Resources[0].Spec, req.Resources[0].Spec) {
-		t.Errorf("the last user gets %+v; the route has %d bytes", d, len(got.Resources[0].Spec))
+		t.Errorf("decision for the last user = %+v, stored route has %d bytes; want allow and the route stored unchanged",
+			d, len(got.Resources[0].Spec))
 	}
 }
 
@@ -88,7 +89,7 @@ func withRoutes(t testing.TB, resources int) (changeOne func()) {
 		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, numberedRoute(0, team)))
 		must.Do(t, err)
 		if w.view().Config.Digest != applied.Digest || applied.Changes[0].Action != "update" {
-			t.Fatal("the change is not in force")
+			t.Fatal("after Apply, the leader's view does not have the new digest, or the change was not reported as an update")
 		}
 	}
 }
@@ -106,7 +107,7 @@ func TestApplyDoesNotCompileTheOtherRoutes(t *testing.T) {
 	changeOne()
 	runtime.ReadMemStats(&after)
 	if each := (after.Mallocs - before.Mallocs) / routes; each > 200 { // compiling one route takes over 400 allocations
-		t.Errorf("%d allocations for each route", each)
+		t.Errorf("allocations per route = %d, want at most 200", each)
 	}
 }
 
@@ -157,6 +158,6 @@ func TestAChangeBetweenTheStepsOfAnApplyIsKept(t *testing.T) {
 	got, err := w.Resources(t.Context(), "Zone", "")
 	must.Do(t, err)
 	if len(got.Resources) != 2 || w.view().Config.Digest != applied.Digest {
-		t.Errorf("the zones: %v", got.Resources)
+		t.Errorf("stored zones = %v, want both zones, and the applied digest in the view", got.Resources)
 	}
 }

@@ -136,7 +136,8 @@ func TestLateReportsCauseFewCommits(t *testing.T) {
 
 			t.Logf("%d commits rewrote %d records", f.commits, f.records)
 			if f.commits > tc.commits || f.records > tc.records {
-				t.Errorf("want at most %d commits and %d records", tc.commits, tc.records)
+				t.Errorf("%d commits rewrote %d records, want at most %d commits and %d records",
+					f.commits, f.records, tc.commits, tc.records)
 			}
 			for i := range gone {
 				f.wantRecorded(i)
@@ -152,7 +153,7 @@ func TestOneLateNodeIsRecordedAtOnce(t *testing.T) {
 	f.runFor(keyring.LiveWithin+time.Second, func(i int) bool { return i > 0 })
 
 	if end := f.view().Keyring.Nodes[f.ids[0]].AuditLogEnd; end.Size != f.sizes[0] {
-		t.Errorf("the recorded end is %+v, want %d records", end, f.sizes[0])
+		t.Errorf("recorded end of the late proxy's audit log = %+v, want %d records", end, f.sizes[0])
 	}
 }
 

@@ -32,7 +32,7 @@ func (w *world) fleet(region string, count int) (key keyring.ProvisioningSecret,
 
 func (w *world) leaveByRule(nodes ...*joiner) {
 	w.t.Helper()
-	w.eventually("they leave", func() bool {
+	w.eventually("the nodes have left because of leave_after", func() bool {
 		return !slices.ContainsFunc(nodes, func(j *joiner) bool { return !w.node(j).LeftByRule() })
 	})
 }
@@ -42,7 +42,7 @@ func (w *world) stay(when string, nodes ...*joiner) {
 	w.settled()
 	for _, j := range nodes {
 		if n := w.node(j); !n.Trusted() {
-			w.t.Fatalf("%s: %s is %s", when, n.Name, n.State)
+			w.t.Fatalf("%s: node %s is %s, want it still trusted", when, n.Name, n.State)
 		}
 	}
 }
@@ -65,7 +65,7 @@ func TestSilentProxiesLeaveByTheRuleOfTheirRotatedKey(t *testing.T) {
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: key.ID(), SuccessorPublicKey: next.PublicKey()})
 	must.Do(t, err)
-	w.eventually("the successor", func() bool { return w.node(gone[0]).BoundKey == next.ID() })
+	w.eventually("the node is bound to the successor key", func() bool { return w.node(gone[0]).BoundKey == next.ID() })
 
 	w.reportFor(leaveAfter-time.Second, gone...)
 	w.stay("a second before", nodes...)
@@ -74,13 +74,13 @@ func TestSilentProxiesLeaveByTheRuleOfTheirRotatedKey(t *testing.T) {
 	w.stay("those that report", nodes[2:]...)
 
 	if w.written(state.NodePath(gone[0].id())) != w.written(state.NodePath(gone[1].id())) {
-		t.Error("they left with a commit each")
+		t.Error("the two silent proxies left in separate commits, want one commit")
 	}
 	if w.view().Keyring.ActiveSessionKey(gone[0].id()) != nil {
-		t.Error("its session key still signs")
+		t.Error("a proxy that left still has an active session key, want none")
 	}
 	if got := w.auditLog.with(audit.KindAdmin, "reason", keyring.ReasonLeaveAfter); len(got) != len(gone) {
-		t.Errorf("%d audit records", len(got))
+		t.Errorf("audit records with the leave_after reason = %d, want %d", len(got), len(gone))
 	}
 }
 
@@ -145,7 +145,7 @@ func TestAProxyThatLeftByRuleIsUnconfirmedWhileItMayServe(t *testing.T) {
 	want := func(when string, at revision.Revision, names ...string) {
 		t.Helper()
 		if got := w.unconfirmed(at); !slices.Equal(got, names) {
-			t.Errorf("%s: %v are unconfirmed, want %v", when, got, names)
+			t.Errorf("%s: unconfirmed nodes = %v, want %v", when, got, names)
 		}
 	}
 
@@ -177,7 +177,7 @@ func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
 	must.Do(t, err)
 
 	if r := w.Rollout(at); len(r.Behind) != 23 || r.MoreBehind != 0 {
-		t.Errorf("without a summary: %d nodes, and %d more", len(r.Behind), r.MoreBehind)
+		t.Errorf("the full rollout lists %d nodes behind and omits %d, want 23 and 0", len(r.Behind), r.MoreBehind)
 	}
 
 	sent, done := make(chan *iapmeshv1.Rollout, 10_000), make(chan error)
@@ -190,7 +190,7 @@ func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
 		})
 	}()
 	if r := <-sent; len(r.Behind) != 20 || r.MoreBehind != 3 || r.Behind[0].Name != "a-00" || !r.Behind[0].Awaited {
-		t.Errorf("the summary: %v", r)
+		t.Errorf("first summary = %v, want 20 nodes listed, starting with the awaited a-00, and 3 omitted", r)
 	}
 
 	for _, j := range append(nodes, w.firstNode) {
@@ -199,7 +199,7 @@ func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
 	}
 	must.Do(t, <-done)
 	if most := 1 + int(time.Since(began)/(time.Second/5)); len(sent) > most {
-		t.Errorf("%d more messages, want at most %d", len(sent), most)
+		t.Errorf("the watch sent %d further summaries, want at most %d", len(sent), most)
 	}
 }
 
@@ -219,11 +219,11 @@ func TestMaxStalenessEndsTheDoubtAboutAProxy(t *testing.T) {
 
 	at := w.view().Revision
 	if got := w.unconfirmed(at); len(got) != 2 {
-		t.Errorf("at first, %v are unconfirmed", got)
+		t.Errorf("unconfirmed nodes before max_staleness has passed = %v, want both proxies", got)
 	}
 	w.clock.advance(time.Hour)
 	if got := w.unconfirmed(at); !slices.Equal(got, []string{"a-01"}) {
-		t.Errorf("%v are unconfirmed, want the one that has other routes", got)
+		t.Errorf("unconfirmed nodes after max_staleness = %v, want only a-01, which has an outdated configuration", got)
 	}
 }
 
@@ -242,7 +242,7 @@ func TestAProxyThatWillLeaveByRuleCausesNoWarning(t *testing.T) {
 		if len(down) != len(nodes) || slices.ContainsFunc(nodes, func(j *joiner) bool {
 			return !slices.ContainsFunc(down, func(w *iapmeshv1.Warning) bool { return w.Subject == j.id() })
 		}) {
-			t.Errorf("%s: %v", when, down)
+			t.Errorf("%s: node-down warnings = %v, want exactly one for each of %d nodes", when, down, len(nodes))
 		}
 	}
 

@@ -33,7 +33,7 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 			must.Do(t, second(w.Provision.Leave(t.Context(), other.id())))
 			is := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[kidOf(j)].State }
 			if is(thief) != keyring.SigningVerifyOnly {
-				t.Fatalf("the session key of who left is %s", is(thief))
+				t.Fatalf("session key of the node that left is %s, want verify-only", is(thief))
 			}
 			w.allNodesReport()
 			w.sees(w.firstNode, of(thief, 3), of(other, 5))
@@ -46,11 +46,11 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 					&iapmeshv1.RevokeKeyRequest{Key: stolen.ID(), Cascade: cascade})
 				must.Do(t, err)
 				if got := blastText(blast); got != want {
-					t.Errorf("the dry run of %s: %s, want %s", cascade, got, want)
+					t.Errorf("dry run of %s = %s, want %s", cascade, got, want)
 				}
 			}
 			if is(thief) != keyring.SigningVerifyOnly {
-				t.Errorf("the dry run changed the session key: it is %s", is(thief))
+				t.Errorf("session key after the dry run is %s, want it still verify-only", is(thief))
 			}
 
 			survey, err := w.Provision.Snapshot()
@@ -62,17 +62,18 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 
 			if is(thief) != keyring.SigningRevoked || is(honest) != keyring.SigningRevoked ||
 				is(other) != keyring.SigningVerifyOnly || w.node(thief).State != keyring.NodeLeft {
-				t.Errorf("thief %s (%s), honest %s, other %s", is(thief), w.node(thief).State, is(honest), is(other))
+				t.Errorf("session keys: thief %s (node %s), honest %s, other %s; want revoked (left), revoked, verify-only",
+					is(thief), w.node(thief).State, is(honest), is(other))
 			}
 			if w.written(state.SigningKeyPath(kidOf(thief))) != at || w.written(state.KeyPath(stolen.ID())) != at {
-				t.Error("it is not one commit")
+				t.Error("the provisioning key and the session key were not both revoked at the returned revision, want one commit")
 			}
 			if got, want := blastText(survey.KeyBlast(key,
 				affected)), "nodes [honest quarantined] keys 2 sessions 3 lost []"; got != want {
-				t.Errorf("what happened: %s, want %s", got, want)
+				t.Errorf("impact of the revocation = %s, want %s", got, want)
 			}
 			if rs := w.auditLog.with(audit.KindRevocation, "session_keys", kidOf(thief)); len(rs) != 1 {
-				t.Errorf("%d records name the session key", len(rs))
+				t.Errorf("audit records that name the thief's session key = %d, want 1", len(rs))
 			}
 		})
 	}
@@ -100,12 +101,12 @@ func TestAQuarantineReachesMoreSessionKeysThanACommitHolds(t *testing.T) {
 
 	for _, k := range w.view().Keyring.SigningKeysOf(thief.id()) {
 		if k.State != keyring.SigningRevoked {
-			t.Fatalf("session key %s is %s", k.KID, k.State)
+			t.Fatalf("state of session key %s = %s, want revoked", k.KID, k.State)
 		}
 	}
 	rs := w.auditLog.with(audit.KindRevocation, "action", "key.revoke")
 	if len(rs) != 1 || len(strings.Fields(rs[0].Detail["session_keys"])) != store.MaxOps+31 {
-		t.Errorf("records: %d", len(rs))
+		t.Errorf("key.revoke audit records = %d, want one that lists all MaxOps+31 session keys", len(rs))
 	}
 }
 
@@ -158,16 +159,16 @@ func TestRevokingWhatIsRevokedChangesNothing(t *testing.T) {
 		must.Do(t, second(w.revoke(user, "okta/ana", false))) // an unrelated revocation advances the revision
 		must.Do(t, second(tc.revoke()))
 		if w.written(tc.path) != first {
-			t.Errorf("%s: at %s, written again at %s", what, first, w.written(tc.path))
+			t.Errorf("%s: revoked at revision %s and rewritten at %s, want no second write", what, first, w.written(tc.path))
 		}
 		if n := len(w.auditLog.of(audit.KindRevocation)) - 1; n != records {
-			t.Errorf("%s: %d records became %d", what, records, n)
+			t.Errorf("%s: audit records went from %d to %d, want no new record", what, records, n)
 		}
 	}
 
 	if blast, err := w.blastRadius(j.id()); err != nil || blast.Refusal != "" ||
 		len(blast.Nodes) != 0 {
-		t.Errorf("its dry run: %v, %v", blast, err)
+		t.Errorf("dry run for the revoked node = %v, %v; want no refusal and no affected nodes", blast, err)
 	}
 }
 

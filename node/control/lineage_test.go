@@ -83,11 +83,11 @@ in all: 9-12 (1 silent)`
 		l, err := w.descendants(ref)
 		must.Do(t, err)
 		if diff := cmp.Diff(want, tree(l, names)); diff != "" {
-			t.Errorf("lineage of %s: %s", ref, diff)
+			t.Errorf("lineage of %s (-want +got):\n%s", ref, diff)
 		}
 		if len(l.Nodes) != 4 || !slices.ContainsFunc(l.Nodes,
 			func(n *iapmeshv1.Node) bool { return n.Id == other.id() && len(n.PublicKey) == 32 }) {
-			t.Errorf("%d nodes with their keys, want all four", len(l.Nodes))
+			t.Errorf("the lineage lists %d nodes, want all four with their public keys", len(l.Nodes))
 		}
 	}
 
@@ -99,7 +99,8 @@ in all: 9-12 (1 silent)`
 	must.Do(t, err)
 	if got := countText(l.Sessions); got != "2 (3 silent)" || l.Keys[0].Nodes[0].Live ||
 		l.Keys[0].Nodes[0].LastSeen == nil {
-		t.Errorf("after a while: %s, web-1 %+v", got, l.Keys[0].Nodes[0])
+		t.Errorf("after the reports expired: sessions = %s, web-1 = %+v; want \"2 (3 silent)\", and web-1 not live but with LastSeen set",
+			got, l.Keys[0].Nodes[0])
 	}
 
 	_, err = w.descendants("nobody's")
@@ -152,7 +153,8 @@ func TestWhatAReportSaysOfSessionsIsBounded(t *testing.T) {
 
 	report, _ := w.Reports.Get(j.id())
 	if len(report.Minted) != 100 || report.Minted[0].Sessions != 1 {
-		t.Errorf("%d minters, the first %v", len(report.Minted), report.Minted[0])
+		t.Errorf("the stored report has %d entries, the first is %v; want 100 entries, the first with 1 session",
+			len(report.Minted), report.Minted[0])
 	}
 }
 
@@ -164,7 +166,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	bystander, j := w.joined(w.boot, "bystander", "eu-west"), w.joined(secret, "web-1", "us-east")
 	w.allNodesReport()
 	w.sees(w.firstNode, of(j, 2), of(bystander, 1))
-	w.eventually("assertion key of us-east",
+	w.eventually("us-east has an assertion key",
 		func() bool { return w.view().Keyring.ActiveAssertionKey("us-east", "") != nil })
 
 	for cascade, want := range map[iapmeshv1.Cascade]string{
@@ -179,8 +181,8 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 		must.Do(t, err)
 		if got := blastText(blast); got != want || blast.Refusal != "" || key.State != keyring.KeyRevoked ||
 			w.key(secret.ID()) != before || w.node(j).State != keyring.NodeActive {
-			t.Errorf("%s: %s, want %s; refused %q, key %s, in fact %s", cascade, got, want, blast.Refusal, key.State,
-				w.key(secret.ID()).State)
+			t.Errorf("preview of %s = %s, want %s; refusal %q, want none; previewed key state %s, want revoked; stored key state %s, want unchanged",
+				cascade, got, want, blast.Refusal, key.State, w.key(secret.ID()).State)
 		}
 	}
 
@@ -188,7 +190,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	must.Do(t, err)
 	if got, want := blastText(byNode),
 		"nodes [web-1 revoked] keys 2 sessions 2 lost [billing/us-east]"; got != want {
-		t.Errorf("by node: %s, want %s", got, want)
+		t.Errorf("preview of revoking the node = %s, want %s", got, want)
 	}
 
 	// A revocation that would be refused shows the refusal together with its full blast radius.
@@ -197,7 +199,8 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	must.Do(t, err)
 	if got := blastText(blast); !strings.Contains(blast.Refusal, "is the leader") ||
 		!strings.Contains(got, "founder revoked") || !strings.Contains(got, "billing/eu-west") {
-		t.Errorf("kill all: refused %q, %s", blast.Refusal, got)
+		t.Errorf("preview of killing the bootstrap key: refusal %q, blast radius %s; want a refusal about the leader, and founder and billing/eu-west affected",
+			blast.Refusal, got)
 	}
 
 	_, _, err = w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
@@ -205,7 +208,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	wantKind(t, "an unknown key", err, fault.NotFound, "")
 	if byNode, err = w.blastRadius("founder"); err != nil ||
 		!strings.Contains(byNode.Refusal, "leads") {
-		t.Errorf("the leader itself: %v, %v", byNode, err)
+		t.Errorf("preview of revoking the leader = %v, %v; want a refusal because it leads", byNode, err)
 	}
 
 	// The blast radius of a real revocation is computed from a snapshot that was taken before it.
@@ -217,7 +220,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	w.sees(w.firstNode)
 	if got, want := blastText(survey.Blast(affected)),
 		"nodes [web-1 revoked] keys 2 sessions 2 lost [billing/us-east]"; got != want {
-		t.Errorf("what happened: %s, want %s", got, want)
+		t.Errorf("blast radius of the real revocation = %s, want %s", got, want)
 	}
 }
 
@@ -266,7 +269,7 @@ func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
 	for _, name := range []string{"control-2", "control-3"} {
 		j := w.joined(secret, name, "us-east", iapmeshv1.Role_ROLE_CONTROL)
 		// Wait until the leader's view has the node; otherwise the leader would remove the voter again.
-		w.eventually("a follower", func() bool { member, _ := voters.votes(j); return member })
+		w.eventually("the node is a Raft member", func() bool { member, _ := voters.votes(j); return member })
 		must.Do(t, voters.AddVoter(t.Context(), j.id(), ""))
 	}
 
@@ -275,14 +278,16 @@ func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
 	must.Do(t, err)
 	if !strings.Contains(blast.Refusal, "remove 2 of 3 control nodes and leave 1 live, but quorum requires 2") ||
 		len(blast.Nodes) != 2 {
-		t.Errorf("refused %q, %s", blast.Refusal, blastText(blast))
+		t.Errorf("preview of revoking two of three control nodes: refusal %q, blast radius %s; want a quorum refusal and two nodes",
+			blast.Refusal, blastText(blast))
 	}
 
 	w.allNodesReport()
 	one, err := w.blastRadius("control-2")
 	must.Do(t, err)
 	if one.Refusal != "" || len(one.Nodes) != 1 {
-		t.Errorf("one of three: refused %q, %s", one.Refusal, blastText(one))
+		t.Errorf("preview of revoking one of three control nodes: refusal %q, blast radius %s; want no refusal and one node",
+			one.Refusal, blastText(one))
 	}
 }
 

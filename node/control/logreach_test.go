@@ -24,7 +24,7 @@ func TestAControlNodeHearsHowFarItsLogHadCome(t *testing.T) {
 			LogReached: 70})
 	}
 	before := &iapmeshv1.BeforeVoteResponse{}
-	w.eventually("memory of its log", func() bool {
+	w.eventually("the leader has stored the control node's log position", func() bool {
 		before, err = w.server(as(second), fault.New(fault.Unavailable, "no quorum")).BeforeVote(t.Context(),
 			&iapmeshv1.BeforeVoteRequest{LogEnd: 69})
 		must.Do(t, err)
@@ -32,18 +32,18 @@ func TestAControlNodeHearsHowFarItsLogHadCome(t *testing.T) {
 	})
 
 	if before.Leads {
-		t.Error("a node without a quorum says that it leads")
+		t.Error("BeforeVote without a quorum: Leads = true, want false")
 	}
 	if e, err := w.engine.Get(t.Context(), state.PathLogReach); err != nil ||
 		strings.Contains(string(e.Value), proxy.id()) {
-		t.Errorf("written down: %q, %v", e.Value, err)
+		t.Errorf("stored log positions = %q, %v; want no entry for the proxy", e.Value, err)
 	}
 
 	plan, err := w.survivor().Plan()
 	must.Do(t, err)
 	for _, e := range plan.Entries {
 		if e.Key == state.PathLogReach {
-			t.Error("a mesh that is created again, with a new log, remembers the old one's length")
+			t.Error("the rebootstrap plan keeps the old log positions, want them dropped because the new mesh has a new log")
 		}
 	}
 }

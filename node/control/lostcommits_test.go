@@ -135,13 +135,13 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 
 	forgotten := w.forget(earlier)
 	if k := w.view().Keyring; k.Blocked("dev/eve") != nil || !k.Nodes[thief.id()].Trusted() {
-		t.Fatal("the mesh has not forgotten")
+		t.Fatal("after the rollback, eve is still blocked or the thief is still untrusted, want both revocations lost")
 	}
 
 	wantKind(t, "on a proxy's word", second(w.HandIn(ctx, proxy.id(), handIn(forgotten))), fault.Denied,
 		"not a control node")
 	if w.view().Keyring.Blocked("dev/eve") != nil {
-		t.Fatal("a proxy has blocked a user")
+		t.Fatal("eve is blocked after a proxy's hand-in, want the hand-in rejected")
 	}
 
 	must.Do(t, second(w.HandIn(ctx, w.firstNode.id(), handIn(forgotten))))
@@ -163,7 +163,7 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	}
 
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Errorf("-want +got:\n%s", diff)
+		t.Errorf("state after the hand-in (-want +got):\n%s", diff)
 	}
 	if diff := cmp.Diff(map[string]string{
 		"user dev/eve": "in force", "user dev/lent": "in force",
@@ -171,30 +171,30 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 		"node " + thief.id(): "in force", "node " + odd.id(): "in force", "node " + old.id(): "in force",
 		"admin " + bob.Admin.Id: "in force",
 	}, w.lost()); diff != "" {
-		t.Errorf("the administrator's list: -want +got:\n%s", diff)
+		t.Errorf("lost denials shown to the administrator (-want +got):\n%s", diff)
 	}
 
 	at := w.written(state.RevocationPath(keyring.RevokeSubject, "dev/eve"))
 	must.Do(t, second(w.HandIn(ctx, w.firstNode.id(), handIn(forgotten))))
 	if again := w.written(state.RevocationPath(keyring.RevokeSubject, "dev/eve")); again != at ||
 		len(w.lost()) != 8 {
-		t.Errorf("told again: eve is blocked at %v, was at %v; %d denials are listed", again, at,
-			len(w.lost()))
+		t.Errorf("after a repeated hand-in: eve's block was written at %v, want it unchanged at %v; %d denials are listed, want 8",
+			again, at, len(w.lost()))
 	}
 
 	status, err := w.Status(ctx)
 	must.Do(t, err)
 	if len(status.Warnings) != 2 || !strings.Contains(status.Warnings[0].Text, "the control plane lost commits") ||
 		!strings.Contains(status.Warnings[1].Text, "node odd in eu-west is quarantined") {
-		t.Errorf("status: %v", status.Warnings)
+		t.Errorf("status warnings = %v, want one about lost commits and one about the quarantined node", status.Warnings)
 	}
 
 	must.Do(t, second(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"), &iapmeshv1.SettleLostCommitsRequest{})))
 	if len(w.lost()) != 0 {
-		t.Error("the list has not ended")
+		t.Error("lost denials are still listed after SettleLostCommits, want none")
 	}
 	if got := w.auditLog.with(audit.KindAdmin, "action", "history.settle"); len(got) != 1 || got[0].Detail["after"] == "" {
-		t.Errorf("records: %+v, want one that says which commits were found", got)
+		t.Errorf("history.settle audit records = %+v, want one that says which commits were found", got)
 	}
 	wantKind(t, "settled twice", second(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"),
 		&iapmeshv1.SettleLostCommitsRequest{})), fault.NotFound, "")
@@ -216,7 +216,7 @@ func TestLostDenialsRevokeTheLastOwnerButKeepQuorum(t *testing.T) {
 	k := w.view().Keyring
 	if k.Admins[keyring.AdminID(public(w.admin))].Check(w.clock.now()) == nil ||
 		!k.Nodes[w.firstNode.id()].Trusted() || k.Blocked("dev/eve") == nil {
-		t.Error("the revoked owner is valid, the quorum is gone, or eve is not blocked")
+		t.Error("want the owner revoked, the only control node still trusted, and eve blocked; at least one of these does not hold")
 	}
 
 	for what, says := range map[string]string{
@@ -226,7 +226,7 @@ func TestLostDenialsRevokeTheLastOwnerButKeepQuorum(t *testing.T) {
 		"user dev/eve": "in force",
 	} {
 		if rollout, listed := w.lost()[what]; !listed || !strings.Contains(rollout, says) {
-			t.Errorf("%s: %q, want it to say %q", what, rollout, says)
+			t.Errorf("status of the lost denial %s = %q, want it to contain %q", what, rollout, says)
 		}
 	}
 
@@ -257,9 +257,10 @@ func TestOnlyWhatWasForgottenComesBack(t *testing.T) {
 		denied = append(denied, d.Value)
 	}
 	if diff := cmp.Diff([]string{"dev/again", "dev/forgotten"}, denied); diff != "" {
-		t.Errorf("denials: -want +got:\n%s", diff)
+		t.Errorf("forgotten denials (-want +got):\n%s", diff)
 	}
 	if f.After != shared.Revision || f.Until != (store.Revision{Epoch: 1, Term: 4, Index: 25}) {
-		t.Errorf("after %v until %v", f.After, f.Until)
+		t.Errorf("forgotten range is after %v until %v, want after the shared commit until term 4, index 25",
+			f.After, f.Until)
 	}
 }

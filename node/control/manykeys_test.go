@@ -37,7 +37,7 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 	for _, j := range []*joiner{stolen, held} {
 		for n, _ := verify(j); n < keyring.MaxSessionKeys; n, _ = verify(j) {
 			must.Do(t, announce(j))
-			w.eventually("it signs", func() bool {
+			w.eventually("the announced key is active", func() bool {
 				w.allNodesReport()
 				_, announced := verify(j)
 				return !announced
@@ -53,10 +53,10 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 	must.Do(t, err)
 
 	if w.node(stolen).State != keyring.NodeRevoked || w.node(held).State != keyring.NodeQuarantined {
-		t.Fatalf("they are %s and %s", w.node(stolen).State, w.node(held).State)
+		t.Fatalf("node states = %s and %s, want revoked and quarantined", w.node(stolen).State, w.node(held).State)
 	}
 	for _, j := range []*joiner{stolen, held} {
-		w.eventually("none of its keys verifies", func() bool { n, _ := verify(j); return n == 0 })
+		w.eventually("none of the node's session keys verifies", func() bool { n, _ := verify(j); return n == 0 })
 	}
 
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
@@ -89,7 +89,7 @@ func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
 						&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, j.id())})
 					must.Do(t, err)
 				}
-				w.eventually("they sign", func() bool {
+				w.eventually("all announced keys are active", func() bool {
 					w.allNodesReport()
 					for _, j := range under {
 						for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
@@ -108,10 +108,10 @@ func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
 
 			for _, j := range under {
 				if got := w.node(j).State; got != name {
-					t.Errorf("%s is %s", j.body.Name, got)
+					t.Errorf("state of node %s = %s, want %v", j.body.Name, got, name)
 				}
 			}
-			w.eventually("no session key of theirs verifies", func() bool {
+			w.eventually("none of the nodes' session keys verifies", func() bool {
 				for _, j := range under {
 					for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
 						if k.Verifies() {

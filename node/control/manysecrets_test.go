@@ -79,7 +79,8 @@ func (w *world) wantReadable(when string, j *joiner, values map[string][]byte) {
 			got, err = seal.OpenSecret(key, *s)
 		}
 		if err != nil || !bytes.Equal(got, want) {
-			w.t.Errorf("%s: %s reads %s as %.20q: %v", when, j.body.Name, name, got, err)
+			w.t.Errorf("%s: node %s decrypts secret %s as %.20q (error %v), want the stored value",
+				when, j.body.Name, name, got, err)
 			return
 		}
 	}
@@ -119,12 +120,12 @@ func (w *world) revokeNode(j *joiner) {
 
 func (w *world) awaitNewKey(without *joiner) {
 	w.t.Helper()
-	w.eventually("a new key", func() bool { return !w.opens(without, keyring.GroupProxies) })
+	w.eventually("the proxies' group has a key that the removed node cannot decrypt", func() bool { return !w.opens(without, keyring.GroupProxies) })
 }
 
 func (w *world) awaitReencryption(group string) {
 	w.t.Helper()
-	w.eventually("end of the earlier keys",
+	w.eventually("the group's earlier keys are deleted",
 		func() bool { return len(w.view().Keyring.Groups[group].EarlierKeys) == 0 })
 }
 
@@ -151,7 +152,7 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	w.runs(w.firstNode, feature.All().Names())
 	first, next, stays := w.joinedUpgraded("web-1"), w.joinedUpgraded("web-2"), w.joinedUpgraded("web-3")
 	successor := w.joinedUpgraded("ctl-2", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("ctl-2 in the group", func() bool { return w.opens(successor, keyring.GroupProxies) })
+	w.eventually("ctl-2 is a member of the proxies' group", func() bool { return w.opens(successor, keyring.GroupProxies) })
 
 	values := appSecrets("app-", secrets.MaxSecrets-1)
 	w.fill(keyring.GroupProxies, values)
@@ -171,10 +172,10 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 		w.revokeNode(revoked)
 		w.awaitNewKey(revoked)
 		if w.openedBy(key) < 1000 {
-			t.Fatal("the test is not in the middle of the rotation")
+			t.Fatal("the old key decrypts fewer than 1000 secrets, want the re-encryption still in progress")
 		}
 		if _, err := seal.OpenSecret(key, *set("app-999", "after "+revoked.body.Name)); err == nil {
-			t.Errorf("%s reads what was written after its revocation", revoked.body.Name)
+			t.Errorf("revoked node %s can decrypt a secret that was written after its revocation", revoked.body.Name)
 		}
 		w.wantReadable("after a revocation", stays, values)
 	}
@@ -198,7 +199,7 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	w.wantReadable("at the end", late, values)
 	for _, key := range stolen {
 		if count := w.openedBy(key); count > 0 {
-			t.Errorf("%v still opens %d secrets", key, count)
+			t.Errorf("stolen key %v still decrypts %d secrets, want 0", key, count)
 		}
 	}
 }
@@ -240,7 +241,7 @@ func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
 			w.revokeNode(revoked)
 			must.Do(t, c.write(w))
 			if count := w.openedBy(stolen); count > 0 {
-				t.Errorf("the revoked node opens %d secrets", count)
+				t.Errorf("the revoked node's key decrypts %d secrets, want 0", count)
 			}
 		})
 	}
@@ -252,7 +253,7 @@ func TestCertificatesWithoutTheirEarlierKeyLeaveANodeReady(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	stop := w.lead(w.Controller)
-	w.eventually("the proxies' key", func() bool { return w.opens(w.firstNode, keyring.GroupProxies) })
+	w.eventually("the first node can decrypt the proxies' group", func() bool { return w.opens(w.firstNode, keyring.GroupProxies) })
 
 	files := map[string][]byte{}
 	for i := range 150 {
@@ -271,7 +272,7 @@ func TestCertificatesWithoutTheirEarlierKeyLeaveANodeReady(t *testing.T) {
 	must.Do(t, secrets.Check(w.view().Keyring, w.Secrets.Member))
 
 	defer w.lead(w.Controller)()
-	w.eventually("deletion of what nobody can read", func() bool {
+	w.eventually("the certificates that cannot be decrypted are deleted", func() bool {
 		return w.view().Keyring.Secrets[group.Name+"/"+site(149)+".key"] == nil
 	})
 }
@@ -336,27 +337,28 @@ func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
 	group := w.view().Keyring.Groups[keyring.GroupProxies]
 	for name := range users {
 		if w.view().Keyring.Secrets[group.Name+"/"+name].Version != group.Version {
-			t.Fatalf("a node of 0.2 cannot read %s", name)
+			t.Fatalf("secret %s still uses an earlier group key, so a node of release 0.2 cannot read it", name)
 		}
 	}
 	w.wantReadable("in the middle", old, files)
 
 	release()
-	w.eventually("a new key of the control nodes", func() bool { return !w.opens(revoked, keyring.GroupControl) })
+	w.eventually("the control group has a key that the revoked node cannot decrypt", func() bool { return !w.opens(revoked, keyring.GroupControl) })
 	w.awaitReencryption(keyring.GroupProxies)
 	w.awaitReencryption(keyring.GroupControl)
 
 	w.wantReadable("at the end", old, files)
 	if count := w.openedBy(stolen[0]) + w.openedBy(stolen[1]); count > 0 {
-		t.Errorf("the revoked node still opens %d secrets", count)
+		t.Errorf("the revoked node's keys still decrypt %d secrets, want 0", count)
 	}
 	for name := range notes {
 		if stays := w.view().Keyring.Secrets[keyring.GroupControl+"/"+name] != nil; stays != (name == account) {
-			t.Fatalf("%s stays: %t. A certificate is replaced only if its notes are gone", name, stays)
+			t.Fatalf("secret %s is kept = %t, want only the account key kept: a certificate is replaced only if its metadata is deleted",
+				name, stays)
 		}
 	}
 	if used := w.view().FeaturesInUse(); len(used) > 0 {
-		t.Errorf("features in use: %q", used)
+		t.Errorf("features in use = %q, want none", used)
 	}
 }
 
@@ -373,14 +375,14 @@ func TestAnUnreadableSecretHoldsBackNoRotation(t *testing.T) {
 			Name: name, Version: stolen.Version(), Ciphertext: make([]byte, 80)})}})
 	}
 	if secrets.CheckSince(whole, w.view().Keyring, w.Secrets.Member) == nil {
-		t.Error("a node does not notice a damaged secret among those that it has checked")
+		t.Error("CheckSince returned nil, want an error for the damaged secrets")
 	}
 
 	w.revokeNode(proxy)
 	w.awaitNewKey(proxy)
 	w.wantReadable("beside a damaged one", w.firstNode, values)
 	if w.openedBy(stolen) > 0 || w.view().Keyring.Secrets[keyring.GroupProxies+"/"+site(0)+".crt"] != nil {
-		t.Error("a secret has the old key, or the damaged certificate is not deleted")
+		t.Error("the old key still decrypts a secret, or the damaged certificate was not deleted")
 	}
 
 	must.Do(t, w.setSecret("a-damaged", []byte("repaired")))

@@ -38,14 +38,15 @@ func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
 			must.Do(t, err)
 			if !w.opensPath("/mcp") || w.opensPath("/api/v1") != allPaths ||
 				!strings.Contains(strings.Join(applied.Warnings, "\n"), warning) {
-				t.Fatalf("%q: want all paths open: %t; warnings: %q", more, allPaths, applied.Warnings)
+				t.Fatalf("route with %q: want /mcp open, all paths open = %t, and the warning %v; got warnings %q",
+					more, allPaths, warning, applied.Warnings)
 			}
 
 			// Terraform's plan is empty if it reads back the spec that it sent.
 			got, err := w.Resources(t.Context(), ref.Kind, ref.Name)
 			must.Do(t, err)
 			if !slices.Equal(got.Resources[0].Spec, req.Resources[0].Spec) {
-				t.Fatalf("the stored spec is %s", got.Resources[0].Spec)
+				t.Fatalf("stored spec = %s, want the spec that was sent", got.Resources[0].Spec)
 			}
 		}
 	}
@@ -56,13 +57,13 @@ func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
 		Entries: []*iapmeshv1.ManifestEntry{{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]}}}))
 	applyAndEdit(true, "do not protect the server's other paths")
 	if slices.Contains(w.view().FeaturesInUse(), feature.MCPEndpoints) {
-		t.Error("editing a stored route prevents a rollback")
+		t.Error("the MCPEndpoints feature is in use after editing a stored route, which would prevent a rollback")
 	}
 
 	must.Do(t, second(w.Delete(t.Context(), "admin/ana", ref)))
 	applyAndEdit(false, "only at / and /mcp")
 	if !slices.Contains(w.view().FeaturesInUse(), feature.MCPEndpoints) {
-		t.Error("an older node, which would open all paths, could still join")
+		t.Error("the MCPEndpoints feature is not in use, so an older node that opens all paths could still join")
 	}
 }
 

@@ -50,7 +50,7 @@ func TestALeaderSurvivesWhatProvidersSend(t *testing.T) {
 	server.Providers = http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic("a defect") })
 	resp, err := server.ServeProvider(t.Context(), &iapmeshv1.ServeProviderRequest{Method: "POST", Uri: "/okta/events"})
 	if err != nil || resp.Status != http.StatusInternalServerError {
-		t.Errorf("%v, %v", resp, err)
+		t.Errorf("ServeProvider with a panicking handler = %v, %v; want status 500", resp, err)
 	}
 }
 
@@ -67,7 +67,7 @@ func TestOnlyControlNodesRelayJoins(t *testing.T) {
 	_, err = w.server(func() (string, error) { return "", stranger }, nil).RelayJoin(t.Context(),
 		relay(j.attempt()))
 	if !errors.Is(err, stranger) {
-		t.Errorf("by nobody: %v", err)
+		t.Errorf("RelayJoin by an unidentified caller: got error %v, want %v", err, stranger)
 	}
 
 	for what, change := range map[string]func(*iapmeshv1.RelayJoinRequest){
@@ -87,7 +87,7 @@ func TestOnlyControlNodesRelayJoins(t *testing.T) {
 
 	if answer, err := w.server(as(w.firstNode), nil).RelayJoin(t.Context(), relay(j.attempt())); err != nil ||
 		answer.NodeId != j.id() {
-		t.Errorf("by a control node: %v, %v", answer, err)
+		t.Errorf("RelayJoin by a control node = %v, %v; want the ID of the joining node", answer, err)
 	}
 }
 
@@ -121,7 +121,7 @@ func (r *reports) Recv() (*iapmeshv1.ReportRequest, error) {
 func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
-	w.eventually("a view", func() bool { return w.view() != nil })
+	w.eventually("the first view is loaded", func() bool { return w.view() != nil })
 	report := func() *reports {
 		return &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Nonce: 7,
 			Report: &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision)}}}}
@@ -132,7 +132,7 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 		func(any, grpc.ServerStream) error { return w.server(as(w.firstNode), nil).Report(s) })
 	wantKind(t, "to a node that does not lead", err, fault.Unavailable, "n-other")
 	if got := s.trailer.Get(peer.LeaderTrailer); len(got) != 1 || got[0] != "n-other 127.0.0.1:2" {
-		t.Errorf("trailer %v", got)
+		t.Errorf("leader trailer = %v, want [n-other 127.0.0.1:2]", got)
 	}
 
 	w.start()
@@ -140,13 +140,13 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 	must.Do(t, w.server(as(w.firstNode), nil).Report(s))
 	if len(s.out) != 1 || s.out[0].Pong.Nonce != 7 || s.out[0].Pong.Stale ||
 		s.out[0].Pong.LeaderId != w.firstNode.id() || !w.Reports.Live(w.firstNode.id()) {
-		t.Errorf("answers: %v", s.out)
+		t.Errorf("responses = %v, want one fresh pong from the leader with nonce 7, and the node marked live", s.out)
 	}
 
 	s = report()
 	must.Do(t, w.server(as(w.firstNode), errors.New("no quorum")).Report(s))
 	if len(s.out) != 1 || !s.out[0].Pong.Stale {
-		t.Errorf("without quorum: %v, want stale", s.out)
+		t.Errorf("responses without a quorum = %v, want one stale pong", s.out)
 	}
 
 	s = &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{}}}
@@ -156,7 +156,7 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 	s.in[0].Report.Version = strings.Repeat("v", 1000)
 	must.Do(t, w.server(as(w.firstNode), nil).Report(s))
 	if heard, _ := w.Reports.Get(w.firstNode.id()); len(heard.Version) > 100 {
-		t.Errorf("a version of %d bytes is kept", len(heard.Version))
+		t.Errorf("stored version has %d bytes, want at most 100", len(heard.Version))
 	}
 
 	s = report()
@@ -175,7 +175,7 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 	}, nil).Report(s)
 	wantKind(t, "revoked meanwhile", err, fault.Denied, "revoked")
 	if len(s.out) != 1 {
-		t.Errorf("%d answers", len(s.out))
+		t.Errorf("responses on the stream = %d, want only the 1 from before the revocation", len(s.out))
 	}
 }
 
@@ -202,7 +202,7 @@ func TestAnAdministratorRenewsHisOwn(t *testing.T) {
 	must.Do(t, second(w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/bob"),
 		&iapmeshv1.RenewAdminRequest{Csr: csr})))
 	if got := w.view().Keyring.Admins[admin.ID].ExpiresAt; !got.Equal(w.clock.now().Add(keyring.AdminLife)) {
-		t.Errorf("until %v", got)
+		t.Errorf("expiry after the renewal = %v, want AdminLife from now", got)
 	}
 
 	w.clock.advance(2 * keyring.AdminLife)

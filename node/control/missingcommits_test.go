@@ -28,19 +28,20 @@ func TestNodeReportsAMissingCommit(t *testing.T) {
 
 	now := w.view().Revision
 	if warnsOf(now, began.Revision) || warnsOf(revision.Revision{Epoch: now.Epoch + 1, Index: 1}, now) {
-		t.Fatal("a warning for commits that the leader has, or for another epoch")
+		t.Fatal("got a lost-commits warning for commits that the leader has, or for another epoch; want none")
 	}
 
 	ahead := revision.Revision{Epoch: now.Epoch, Index: now.Index + 1000} // as with etcd: no term
 	if !warnsOf(ahead, revision.Revision{}) || len(w.auditLog.with(audit.KindAdmin, "action", "history.missing")) == 0 {
-		t.Fatal("no warning and record for a revision that the leader does not have")
+		t.Fatal("the warning or the audit record is missing for a revision that the leader does not have")
 	}
 
 	must.Do(t, second(w.SettleLostCommits(t.Context(), nil)))
 	if got := w.auditLog.with(audit.KindAdmin, "action", "history.settle"); len(got) != 1 || got[0].Detail["after"] != "" {
-		t.Errorf("records: %+v, want one that lets later leaders search on", got)
+		t.Errorf("history.settle audit records = %+v, want one without \"after\", so that later leaders keep searching",
+			got)
 	}
 	if ahead.Index++; warnsOf(ahead, ahead) {
-		t.Error("the node has brought back a warning that was confirmed")
+		t.Error("the node's report raised the warning again after it was settled")
 	}
 }

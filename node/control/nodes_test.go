@@ -60,12 +60,12 @@ func TestNodesFollowARotation(t *testing.T) {
 	w.awaitBound(a, third)
 	w.awaitBound(b, third)
 	if parent := w.node(a).ProvisioningKey; parent != first.ID() {
-		t.Errorf("joined under %s", parent)
+		t.Errorf("ProvisioningKey of node a = %s, want the first key, with which it joined", parent)
 	}
 	if have := w.view().Keyring.CountActive(third, ""); have != 2 {
-		t.Errorf("%d nodes take a place under the last key", have)
+		t.Errorf("active nodes under the newest key = %d, want 2", have)
 	}
-	w.eventually("a record of each node's step", func() bool {
+	w.eventually("the audit log records the rebinding of both nodes", func() bool {
 		steps := 0
 		for _, r := range w.auditLog.with(audit.KindRotation, "to", third) {
 			steps += len(strings.Fields(r.Detail["nodes"]))
@@ -101,7 +101,7 @@ func TestMaxActiveHoldsAcrossARotation(t *testing.T) {
 		&iapmeshv1.RemoveNodeRequest{Node: "c", Reason: "scrapped"})
 	must.Do(t, err)
 	if w.node(b).State != keyring.NodeLeft || w.node(b).Reason != "scrapped" {
-		t.Errorf("b is %s: %s", w.node(b).State, w.node(b).Reason)
+		t.Errorf("removed node: state %s, reason %q; want left and \"scrapped\"", w.node(b).State, w.node(b).Reason)
 	}
 }
 
@@ -121,14 +121,15 @@ func TestOnlyAnAdministratorBindsNodesOfARevokedKey(t *testing.T) {
 
 	for _, j := range []*joiner{a, b} {
 		if n := w.node(j); n.BoundKey != good || n.ProvisioningKey != bad.ID() {
-			t.Errorf("%s is bound to %s, joined under %s", n.Name, n.BoundKey, n.ProvisioningKey)
+			t.Errorf("node %s is bound to %s and joined with %s, want it bound to the new key and joined with the revoked key",
+				n.Name, n.BoundKey, n.ProvisioningKey)
 		}
 	}
 	if n := w.node(b); n.State != keyring.NodeQuarantined {
-		t.Errorf("b is %s", n.State)
+		t.Errorf("state of node b after rebinding = %s, want still quarantined", n.State)
 	}
 	if len(w.auditLog.with(audit.KindAdmin, "action", "node.rebind")) != 2 {
-		t.Error("a binding is not in the audit log")
+		t.Error("the audit log does not have exactly two node.rebind records")
 	}
 	wantKind(t, "again", w.rebind(a, good), fault.Conflict, "already")
 }
@@ -143,20 +144,20 @@ func TestQuarantineAndRelease(t *testing.T) {
 		&iapmeshv1.QuarantineNodeRequest{Node: "a", Reason: "odd"})
 	must.Do(t, err)
 	if n := w.node(a); n.State != keyring.NodeQuarantined || n.Reason != "odd" {
-		t.Errorf("it is %s: %s", n.State, n.Reason)
+		t.Errorf("quarantined node: state %s, reason %q; want quarantined and \"odd\"", n.State, n.Reason)
 	}
 	for _, k := range w.view().Keyring.SigningKeysOf(a.id()) {
 		if k.State != keyring.SigningRevoked {
-			t.Errorf("its session key is %s", k.State)
+			t.Errorf("session key of the quarantined node is %s, want revoked", k.State)
 		}
 	}
-	w.eventually("it opens nothing any more",
+	w.eventually("the quarantined node can no longer decrypt the proxies' and gossip groups",
 		func() bool { return !w.opens(a, keyring.GroupProxies) && !w.opens(a, keyring.GroupGossip) })
 
 	if _, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "a", Reason: "again"}); err != nil ||
 		len(w.auditLog.with(audit.KindRevocation, "action", "node.quarantine")) != 1 {
-		t.Errorf("again: %v", err)
+		t.Errorf("repeated quarantine: got error %v, want success and no second audit record", err)
 	}
 	_, err = w.Provision.Renew(t.Context(), a.id(), a.body.Csr)
 	wantKind(t, "renew", err, fault.Denied, "quarantined")
@@ -165,7 +166,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: a.id(), Reason: "examined"})
 	must.Do(t, err)
-	w.eventually("membership again", func() bool {
+	w.eventually("the released node is a member of its recipient groups again", func() bool {
 		return w.opens(a, keyring.GroupProxies) && w.opens(a, keyring.AssertionGroup("us-east", ""))
 	})
 
@@ -176,7 +177,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	must.Do(t, err)
 	if k := w.view().Keyring.ActiveSessionKey(a.id()); k == nil ||
 		!public(fresh).Equal(ed25519.PublicKey(k.PublicKey)) {
-		t.Error("it does not sign by its new key at once")
+		t.Error("the released node's new session key is not active, want it active immediately")
 	}
 
 	// Another node can take the name of a quarantined node, which then cannot be released.
@@ -216,7 +217,7 @@ func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
 	must.Do(t, err)
 	w.settled()
 	if s := w.node(a).State; s != keyring.NodeActive {
-		t.Fatalf("it is %s before a day has passed", s)
+		t.Fatalf("state of the silent node before a day has passed = %s, want active", s)
 	}
 
 	w.pass(time.Minute, a)
@@ -227,14 +228,14 @@ func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
 	w.pass(6*24*time.Hour, a)
 	w.eventually("departure", func() bool { return w.node(a).State == keyring.NodeLeft })
 	if n := w.node(stays); n.State != keyring.NodeActive {
-		t.Errorf("the one that reports is %s", n.State)
+		t.Errorf("state of the node that keeps reporting = %s, want active", n.State)
 	}
 	if n := w.node(a); !n.TokensCount() {
-		t.Error("its tokens count no more")
+		t.Error("TokensCount of the node that left = false, want its tokens to stay valid")
 	}
 	for _, k := range w.view().Keyring.SigningKeysOf(a.id()) {
 		if k.State != keyring.SigningVerifyOnly && k.State != keyring.SigningRetired {
-			t.Errorf("its session key is %s", k.State)
+			t.Errorf("session key of the node that left is %s, want verify-only or retired", k.State)
 		}
 	}
 
@@ -242,7 +243,7 @@ func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
 	_, err = w.Provision.Renew(t.Context(), a.id(), a.body.Csr)
 	wantKind(t, "a node that left", err, fault.Denied, "left")
 	if have := w.view().Keyring.CountActive(key.ID(), ""); have != 1 {
-		t.Errorf("%d nodes take a place under its key", have)
+		t.Errorf("active nodes under the key = %d, want 1", have)
 	}
 }
 
@@ -296,19 +297,19 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 		t.Error("the answer to a returned node's report says that it has expired")
 	}
 	if warned() {
-		t.Error("20 nodes raise the warning")
+		t.Error("got the returned-nodes warning after 20 nodes, want none")
 	}
 
 	renew(away[20])
 	if !warned() {
-		t.Error("21 nodes raise no warning")
+		t.Error("got no returned-nodes warning after 21 nodes, want one")
 	}
-	w.eventually("a record of each return",
+	w.eventually("the audit log records the return of all 21 nodes",
 		func() bool { return len(w.auditLog.with(audit.KindAdmin, "action", "node.recover")) == 21 })
 
 	w.clock.advance(time.Hour)
 	if warned() {
-		t.Error("the warning stays for longer than an hour")
+		t.Error("the returned-nodes warning is still present after an hour, want it gone")
 	}
 }
 
@@ -333,7 +334,7 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 	})
 	for _, group := range foreign {
 		if w.opens(narrow, group) {
-			t.Errorf("it opens %s", group)
+			t.Errorf("the node with a route selector can decrypt the foreign group %s", group)
 		}
 	}
 
@@ -345,7 +346,8 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 	must.Do(t, err)
 	for _, k := range w.view().Keyring.SigningKeysOf(narrow.id()) {
 		if k.RouteSelector != "tag:team=web" || k.Region != "us-east" {
-			t.Errorf("its session key is for %q in %s", k.RouteSelector, k.Region)
+			t.Errorf("the session key has selector %q and region %s, want \"tag:team=web\" and us-east",
+				k.RouteSelector, k.Region)
 		}
 	}
 
@@ -353,7 +355,7 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 	answer, err := w.Provision.Renew(t.Context(), narrow.id(), narrow.body.Csr)
 	must.Do(t, err)
 	if got := spiffeID(t, answer.Certificate); got.Region != "us-east" || got.Node != narrow.id() {
-		t.Errorf("its certificate is of %v", got)
+		t.Errorf("SPIFFE ID of the renewed certificate = %v, want the same node in us-east", got)
 	}
 }
 

@@ -72,7 +72,8 @@ func (w *world) wantOnlyShown(user string) {
 	w.t.Helper()
 	problems := strings.Join(w.Restores.Restoration(w.view()).Problems, "\n")
 	if blocked := w.view().Keyring.Blocked(user) != nil; blocked || !strings.Contains(problems, user) {
-		w.t.Errorf("%s is blocked: %t; the owner reads %q", user, blocked, problems)
+		w.t.Errorf("%s: blocked = %t, restore problems = %q; want the block listed but not applied",
+			user, blocked, problems)
 	}
 }
 
@@ -82,27 +83,28 @@ func TestUnknownNodeIsNamedUntilItStops(t *testing.T) {
 	young := w.lostNode("young")
 	stranger := caller{newJoiner(t, w.boot, "stranger", "eu-west"), w, young.certificate}
 	if young.askStatus(true).MayRejoin {
-		t.Error("a node may rejoin before the new leader has read the audit log")
+		t.Error("MayRejoin = true before the new leader has read the audit log, want false")
 	}
 	w.clock.advance(10 * time.Second)
 
 	for _, c := range []caller{young, stranger} {
 		if got := c.askStatus(false); got.GetReason() != report.ReasonUnknownNode || got.MayRejoin {
-			t.Errorf("%s is told %v", c.body.Name, got)
+			t.Errorf("membership status for %s = %v, want the unknown-node reason and no permission to rejoin",
+				c.body.Name, got)
 		}
 	}
 	if got := w.Rollout(w.view().Revision).Unconfirmed; len(got) != 1 || got[0].Name != "young" {
-		t.Errorf("unconfirmed: %v, want only the certified node", got)
+		t.Errorf("unconfirmed nodes = %v, want only young, which has a certificate", got)
 	}
 	if !slices.ContainsFunc(w.Warnings(t.Context(), w.view()), func(w *iapmeshv1.Warning) bool {
 		return strings.Contains(w.Text, "no record of young, which may still serve")
 	}) {
-		t.Error("status does not name the node")
+		t.Error("no warning mentions the unknown node young, want one")
 	}
 	wantKind(t, "a report without a restore", young.report(0, true, w.blockOf("dev/eve")), fault.Denied, "")
 
 	if !young.askStatus(true).MayRejoin || len(w.Rollout(w.view().Revision).Unconfirmed) != 0 {
-		t.Error("a node that has stopped may not rejoin, or is still unconfirmed")
+		t.Error("after the node has stopped, want it allowed to rejoin and no longer listed as unconfirmed")
 	}
 }
 
@@ -120,7 +122,7 @@ func TestLeaderWithoutQuorumStopsNoUnknownNode(t *testing.T) {
 	w.start()
 
 	if got := (caller{newJoiner(t, w.boot, "new", "eu-west"), w, nil}).askStatus(true); got != nil {
-		t.Errorf("a node that may have joined under the next leader is told %v", got)
+		t.Errorf("membership status = %v, want no answer, because the node may have joined under the next leader", got)
 	}
 }
 
@@ -138,15 +140,15 @@ func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
 
 	w.clock.advance(10 * time.Second)
 	if young.askStatus(true).MayRejoin {
-		t.Error("a node may rejoin before the confirmation")
+		t.Error("MayRejoin = true before the restore is confirmed, want false")
 	}
 	wantKind(t, "a report that began at another leader", young.report(40, true), fault.NotFound, "start over")
 	must.Do(t, young.report(0, false, w.blockOf("dev/eve"), keyring.Denial{Kind: keyring.DenyNode, Value: old.id()}))
 	if w.view().Keyring.Blocked("dev/eve") == nil {
-		t.Error("the block is not applied")
+		t.Error("dev/eve is not blocked, want the reported block applied")
 	}
 	if got := w.Restores.Restoration(w.view()).Problems; len(got) != 1 || !strings.Contains(got[0], "(old)") {
-		t.Errorf("the owner reads %q, want the revoked node", got)
+		t.Errorf("restore problems = %q, want only the revocation of node old", got)
 	}
 
 	wantKind(t, "a list without the claim", confirm(before), fault.Conflict, "review it again")
@@ -154,7 +156,7 @@ func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
 	must.Do(t, young.report(2, true))
 	must.Do(t, confirm(digest()))
 	if !w.node(old).Trusted() {
-		t.Error("a certificate was enough to stop a proxy")
+		t.Error("the proxy is no longer trusted, want a report backed only by a certificate not to revoke it")
 	}
 
 	must.Do(t, young.report(0, true, w.blockOf("dev/late")))
@@ -178,7 +180,7 @@ func TestHoldOfEarlierRestoreIsNotShownAsRevocation(t *testing.T) {
 
 	got := strings.Join(w.Restores.Restoration(w.view()).Problems, "\n")
 	if strings.Contains(got, "(held)") || !strings.Contains(got, "(suspect)") {
-		t.Errorf("the owner reads %q, want only the quarantine that an administrator ordered", got)
+		t.Errorf("restore problems = %q, want only the quarantine that an administrator ordered", got)
 	}
 }
 
@@ -192,7 +194,7 @@ func TestUnverifiedReportsAreOnlyShown(t *testing.T) {
 
 	must.Do(t, old.report(0, true, keyring.Denial{Kind: keyring.DenyNode, Value: revoked.id()}))
 	if got := revoked.askStatus(true); got.State != iapmeshv1.NodeState_NODE_STATE_REVOKED {
-		t.Errorf("a younger node that was revoked is told %v", got)
+		t.Errorf("membership status of a revoked node that is newer than the snapshot = %v, want revoked", got)
 	}
 	stranger.askStatus(true)
 	for _, c := range []caller{revoked, stranger} {
@@ -202,7 +204,7 @@ func TestUnverifiedReportsAreOnlyShown(t *testing.T) {
 
 	must.Do(t, stranger.report(0, false, keyring.Denial{Kind: keyring.DenyNode, Value: "confirm --list 00"}))
 	if text := w.Restores.Restoration(w.view()).Problems[0]; strings.Contains(text, "confirm --list") {
-		t.Errorf("a stranger can imitate the command that the runbook copies: %s", text)
+		t.Errorf("the problem text contains a command injected by an unverified node, want it removed: %s", text)
 	}
 
 	w.confirm() // the unverified reports neither change the digest nor delay the confirmation
@@ -238,7 +240,7 @@ func TestRejoinRecordsOnlyProvedFormerIdentity(t *testing.T) {
 			got = n.State
 		}
 		if got != tc.want {
-			t.Errorf("%s: the former identity is %q, want %q", name, got, tc.want)
+			t.Errorf("%s: state of the former identity = %q, want %q", name, got, tc.want)
 		}
 	}
 }

@@ -43,7 +43,7 @@ func (w *world) interrupt(prefix string, call func() error) {
 	defer w.engine.setSpoil(nil)
 
 	if call() == nil {
-		w.t.Fatal("the call was not interrupted")
+		w.t.Fatal("the interrupted call returned nil, want an error")
 	}
 	must.Do(w.t, w.CatchUp(w.t.Context()))
 }
@@ -63,7 +63,7 @@ func (w *world) unfinished() []*iapmeshv1.Warning {
 func (w *world) wantFinished() {
 	w.t.Helper()
 	if ops, warnings := w.operations(), w.unfinished(); len(ops)+len(warnings) > 0 {
-		w.t.Errorf("%d operations are left, with the warnings %v", len(ops), warnings)
+		w.t.Errorf("%d operations are still pending, with the warnings %v; want none", len(ops), warnings)
 	}
 }
 
@@ -193,7 +193,7 @@ func TestNextLeaderFinishesCascadeAndSkipsReleasedNodes(t *testing.T) {
 			features := w.view().FeaturesInUse()
 			w.begin(t.Context(), cascade)
 			if got := w.unfinished(); len(got) > 0 {
-				t.Errorf("a cascade in progress raises %v", got)
+				t.Errorf("warnings during a cascade that is making progress = %v, want none", got)
 			}
 			released := w.releaseSome()
 
@@ -202,14 +202,15 @@ func TestNextLeaderFinishesCascadeAndSkipsReleasedNodes(t *testing.T) {
 			w.wantTrusted(released...)
 			w.wantFinished()
 			if got := w.view().FeaturesInUse(); !slices.Equal(got, features) {
-				t.Errorf("the revocation uses the features %v", got)
+				t.Errorf("features in use after the revocation = %v, want %v", got, features)
 			}
 
 			recorded, continued := map[string]bool{}, false
 			for _, r := range w.auditLog.with(audit.KindRevocation, "action", "key.revoke") {
 				continued = continued || r.Detail["continued_by"] == "leader"
 				if r.Actor.Subject != "admin/ana" || r.Detail["reason"] != "leaked" {
-					t.Errorf("the record is by %q, with %v", r.Actor.Subject, r.Detail)
+					t.Errorf("key.revoke audit record has actor %q and details %v, want admin/ana and the reason \"leaked\"",
+						r.Actor.Subject, r.Detail)
 				}
 				for id := range strings.FieldsSeq(r.Detail["nodes"]) {
 					recorded[id] = true
@@ -217,7 +218,8 @@ func TestNextLeaderFinishesCascadeAndSkipsReleasedNodes(t *testing.T) {
 			}
 			for _, j := range w.proxies {
 				if !w.node(j).Trusted() && !recorded[j.id()] || !continued {
-					t.Fatalf("no record names node %s, or none says that the leader continued", j.id())
+					t.Fatalf("want an audit record that names node %s, and one with continued_by=leader; at least one is missing",
+						j.id())
 				}
 			}
 		})
@@ -240,7 +242,7 @@ func TestCascadeStopsNodesWithManyEndedSessionKeys(t *testing.T) {
 			w.wantTrusted()
 			for _, k := range w.view().Keyring.VerifyingKeys(keyring.SigningSession) {
 				if k.Node != w.firstNode.id() {
-					t.Errorf("session key %s of node %s is still valid", k.KID, k.Node)
+					t.Errorf("session key %s of node %s still verifies, want it revoked", k.KID, k.Node)
 				}
 			}
 		})
@@ -331,7 +333,8 @@ func TestCascadeIsStuckOnTheLeaderUntilItMoves(t *testing.T) {
 
 	err := w.revoke(t.Context(), cascadeKill)
 	if !fault.Is(err, fault.Denied) || strings.Contains(err.Error(), "cascade keep") || !w.node(w.firstNode).Trusted() {
-		t.Errorf("the repeat returns %v, and the leader is %s", err, w.node(w.firstNode).State)
+		t.Errorf("repeated revocation: got error %v and leader state %s, want Denied without the \"cascade keep\" hint, and the leader still trusted",
+			err, w.node(w.firstNode).State)
 	}
 
 	w.edit(leader, func(n *keyring.Node) { n.BoundKey = w.boot.ID() })
@@ -421,7 +424,7 @@ func TestLeaderFinishesConfirmation(t *testing.T) {
 
 	w.interrupt(state.PrefixNode, func() error { return confirm("px-0") })
 	if got := w.Restores.Restoration(w.view()).ListDigest; !slices.Equal(got, digest) || w.view().Keyring.Closed() == nil {
-		t.Errorf("the digest is %x, want %x and a closed mesh", got, digest)
+		t.Errorf("list digest after the interruption = %x, want %x, and the mesh still closed", got, digest)
 	}
 
 	command := fmt.Sprintf("iapmesh confirm --list %x --except %s", digest, w.proxies[0].id())
@@ -437,7 +440,7 @@ func TestLeaderFinishesConfirmation(t *testing.T) {
 	w.wantNodes(keyring.NodeActive, w.proxies[1:]...)
 
 	if got := w.auditLog.with(audit.KindAdmin, "open", "yes"); len(got) != 1 || got[0].Actor.Subject != "admin/ana" {
-		t.Errorf("the records of the opening are %v", got)
+		t.Errorf("audit records of reopening the mesh = %v, want one by admin/ana", got)
 	}
 	must.Do(t, confirm(w.proxies[0].id()))
 	wantRefusals()
@@ -483,10 +486,11 @@ func TestSlowRotationAnswersBeforeItsDeadline(t *testing.T) {
 	kids, _, err := w.Secrets.RotateSigningKeys(dueContext{t.Context()}, "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION})
 	if err != nil || len(kids) < len(w.proxies) {
-		t.Fatalf("the answer names %d keys of %d proxies; error: %v", len(kids), len(w.proxies), err)
+		t.Fatalf("RotateSigningKeys returned %d keys for %d proxies (error %v), want a key for every proxy",
+			len(kids), len(w.proxies), err)
 	}
 	if notAsked() == 0 {
-		t.Error("the call went on although its time was up")
+		t.Error("the call requested all rotations itself, want it to return early at its deadline")
 	}
 
 	w.round(true)
@@ -505,7 +509,7 @@ func TestLeaderFinishesForcedRotationOfSSHCAs(t *testing.T) {
 			&iapmeshv1.RotateSSHCARequest{Force: true}))
 	})
 
-	w.eventually("that all old CAs are revoked", func() bool {
+	w.eventually("all old SSH CAs are revoked", func() bool {
 		return !slices.ContainsFunc(old, func(k *keyring.SigningKey) bool {
 			return w.view().Keyring.SigningKeys[k.KID].Verifies()
 		})
@@ -578,12 +582,12 @@ func TestLeaderEndsMembershipsOfRevokedApprover(t *testing.T) {
 		return errOf(w.Provision.Revoke(t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{
 			Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/bob", EndApproved: true}))
 	})
-	w.eventually("the record of the end", func() bool {
+	w.eventually("the audit log records that the membership was withdrawn", func() bool {
 		return slices.Contains(w.steps(id), "access.withdraw admin/ana one of its approvers, okta/bob, was revoked")
 	})
 	w.wantFor("after the revocation of her approver", 0)
 	w.wantFinished()
 	if !state.IsInForce(w.view().AccessRequest(other), w.clock.now()) {
-		t.Error("a membership that somebody else approved has ended")
+		t.Error("a membership that another approver granted has ended, want it still in force")
 	}
 }

@@ -25,10 +25,10 @@ func TestAnEarlierOwnerCannotDeleteAnAdoptedResource(t *testing.T) {
 	adopted := as("second", apply(t, zones("a")))
 	wantActions(t, "adopt", adopted.Changes, "unchanged Zone/a")
 	if adopted.Digest != created.Digest {
-		t.Error("the owner is part of the configuration's digest")
+		t.Error("adopting a resource changed the configuration digest, want it unchanged")
 	}
 	if rs := w.auditLog.with(audit.KindAdmin, "changes", "adopt Zone/a"); len(rs) != 1 {
-		t.Errorf("records of the adoption: %+v", rs)
+		t.Errorf("audit records of the adoption = %+v, want one", rs)
 	}
 
 	// An edit that names no owner keeps the owner.

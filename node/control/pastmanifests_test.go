@@ -48,26 +48,27 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 			&iapmeshv1.GetResourcesRequest{ManifestDigest: want.ManifestDigest, At: state.Stamp(times[i])})
 		must.Do(t, err)
 		if d := cmp.Diff(want.Hashes, got.Hashes, protocmp.Transform()); d != "" || len(got.Resources) != len(want.Resources) {
-			t.Errorf("configuration %d: %s", i, d)
+			t.Errorf("past configuration %d has different resources (-want +got):\n%s", i, d)
 		}
 		from, until := state.Time(got.Manifest.At), state.Time(got.ReplacedAt)
 		if from.After(times[i]) || i > 0 && from.Before(times[i-1]) || until.IsZero() != (i == len(all)-1) ||
 			i < len(all)-1 && (until.Before(times[i]) || until.After(times[i+1])) {
-			t.Errorf("configuration %d was in force at %v, not from %v to %v", i, times[i], from, until)
+			t.Errorf("configuration %d was in force at %v, but is reported as in force from %v to %v",
+				i, times[i], from, until)
 		}
 	}
 
 	for want, digest := range map[fault.Kind][]byte{fault.NotFound: bytes.Repeat([]byte{1}, 32), fault.Invalid: {1}} {
 		if _, err := w.PastResources(t.Context(), &iapmeshv1.GetResourcesRequest{ManifestDigest: digest}); !fault.Is(err, want) {
-			t.Errorf("digest %x: %v", digest, err)
+			t.Errorf("PastResources with digest %x: got error %v, want %v", digest, err, want)
 		}
 	}
 
 	past, _, err := w.engine.List(t.Context(), state.PrefixPastManifest)
 	must.Do(t, err)
 	if size := len(past[1].Key) + len(past[1].Value); size > 200 {
-		t.Errorf("the change of one resource takes %d bytes", size)
+		t.Errorf("the history entry for a change of one resource takes %d bytes, want at most 200", size)
 	} else {
-		t.Log(size, "bytes")
+		t.Logf("the history entry for a change of one resource takes %d %s", size, "bytes")
 	}
 }

@@ -101,7 +101,7 @@ func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
 		case d == allowed:
 			must.Do(t, w.call(plant.id(), name, nil))
 		case m.IsStreamingClient() || m.IsStreamingServer():
-			t.Errorf("%s: no interceptor refuses a stream", name)
+			t.Errorf("%s is listed as refused, but it is a streaming RPC and no interceptor rejects streams", name)
 		default:
 			wantKind(t, name, w.call(plant.id(), name, nil), fault.Denied, "is private")
 			must.Do(t, w.call(eu.id(), name, nil))
@@ -154,7 +154,7 @@ func TestAPrivateKeyHasANarrowScope(t *testing.T) {
 	must.Do(t, err)
 	plant := w.inPlant(next, "plant-1")
 	if !w.key(next.ID()).Private || !w.node(plant).Private || w.node(eu).Private {
-		t.Error("a successor and its node are not private, or another node is")
+		t.Error("want the successor key and its node private, and the eu-west proxy not private; at least one flag is wrong")
 	}
 
 	ordinary := w.issue(func(r *request) { r.RouteSelector = "echo" })
@@ -177,7 +177,8 @@ func TestRevokingAPrivateNodeReplacesOnlyItsOwnSecrets(t *testing.T) {
 	before := maps.Clone(w.view().Keyring.Groups)
 	for name := range before {
 		if w.opens(stolen, name) != (name == plantGroup) {
-			t.Errorf("it opens %s: %v", name, w.opens(stolen, name))
+			t.Errorf("the private node can decrypt group %s = %v, want true only for its own group",
+				name, w.opens(stolen, name))
 		}
 	}
 
@@ -190,16 +191,16 @@ func TestRevokingAPrivateNodeReplacesOnlyItsOwnSecrets(t *testing.T) {
 	known := affinity()
 
 	w.revokeNode(stolen)
-	w.eventually("a new key for its group", func() bool { return !w.opens(stolen, plantGroup) })
+	w.eventually("the private node's group has a new key", func() bool { return !w.opens(stolen, plantGroup) })
 	must.Do(t, w.Secrets.ReconcileGroups(t.Context(), w.view()))
 
 	for name, group := range w.view().Keyring.Groups {
 		if name != plantGroup && group.Version != before[name].Version {
-			t.Errorf("recipient group %s has a new key", name)
+			t.Errorf("recipient group %s has a new key, want only the private node's group rotated", name)
 		}
 	}
 	if slices.Equal(known, affinity()) {
-		t.Error("the thief still has the key for affinity")
+		t.Error("the affinity key is unchanged after the revocation, want a key that the revoked node does not know")
 	}
 }
 

@@ -24,7 +24,7 @@ func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
 		resp, err := w.Provision.GetNode(t.Context(), &iapmeshv1.GetNodeRequest{Node: j.id()})
 		must.Do(t, err)
 		if got := resp.Node.Leaving; !strings.Contains(got, want) || want == "" && got != "" {
-			t.Errorf("%s: %q, want %q", resp.Node.Node.Name, got, want)
+			t.Errorf("Leaving of node %s = %q, want %q", resp.Node.Node.Name, got, want)
 		}
 	}
 
@@ -41,7 +41,8 @@ func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
 	if !slices.ContainsFunc(status.Warnings, func(w *iapmeshv1.Warning) bool {
 		return w.Subject == far[0].id() && strings.HasSuffix(w.Text, regionIsSilent)
 	}) {
-		t.Errorf("no warning says why: %v", status.Warnings)
+		t.Errorf("warnings = %v, want one that explains why the removal of the proxy in region b is paused",
+			status.Warnings)
 	}
 
 	w.reportFor(2 * time.Minute)

@@ -40,7 +40,8 @@ func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
 	w := newWorld(t)
 	w.config.CheckProvider = func(ctx context.Context, p *resource.IdentityProvider, hosts []string) []string {
 		if _, limited := ctx.Deadline(); !limited || p.OIDC.ClientID != "c" || !slices.Contains(hosts, "auth.example.com") {
-			t.Errorf("asked for %+v at %q", p, hosts)
+			t.Errorf("CheckProvider called with %+v and hosts %q, want client ID c, host auth.example.com and a deadline",
+				p, hosts)
 		}
 		return []string{"it does not answer"}
 	}
@@ -65,13 +66,13 @@ func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
 	applied, err = w.Apply(t.Context(), "admin/ana", apply(t, provider))
 	must.Do(t, err)
 	if len(applied.Warnings) != 1 {
-		t.Errorf("with its secret: %q", applied.Warnings)
+		t.Errorf("warnings after setting the secrets = %q, want only the provider warning", applied.Warnings)
 	}
 
 	applied, err = w.Apply(t.Context(), "admin/ana", apply(t, zones("finance")))
 	must.Do(t, err)
 	if len(applied.Warnings) != 0 {
-		t.Errorf("without a provider among the files: %q", applied.Warnings)
+		t.Errorf("warnings for an apply without a provider = %q, want none", applied.Warnings)
 	}
 }
 
@@ -90,7 +91,7 @@ func TestASecretIsDeletedOnceNothingRefersToIt(t *testing.T) {
 	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "logs"})))
 	must.Do(t, second(w.DeleteSecret(t.Context(), "admin/ana", "logs-key")))
 	if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("logs-key")] != nil {
-		t.Error("it is still there")
+		t.Error("the secret logs-key still exists after DeleteSecret")
 	}
 
 	// The mesh's internal secrets cannot be deleted.
@@ -110,7 +111,7 @@ func TestApplyWarnsOfAPlatformWithoutKeys(t *testing.T) {
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: job\n---\nkind: Zone\nname: job\n"))
 	must.Do(t, err)
 	if !slices.Equal(applied.Warnings, []string{"Service/job: asked for job"}) {
-		t.Errorf("warnings: %q", applied.Warnings)
+		t.Errorf("warnings = %q, want only the result of CheckService for Service/job", applied.Warnings)
 	}
 }
 
@@ -122,7 +123,7 @@ func TestTheLeaderMakesTheKeyForSAMLOnce(t *testing.T) {
 		return w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.SecretSAML] != nil
 	}
 	if there() {
-		t.Error("there is a key, but no provider that needs one")
+		t.Error("a SAML key exists before any SAML provider is configured, want none")
 	}
 
 	corp := apply(t, `
@@ -134,7 +135,7 @@ saml: {metadata_url: "https://sso.example.com/metadata"}
 	w.eventually("a key for SAML", there)
 	made := w.secret(web, keyring.SecretSAML)
 	if _, err := tls.X509KeyPair(made, made); err != nil {
-		t.Error(err)
+		t.Errorf("the generated SAML secret is not a valid key pair: %v", err)
 	}
 
 	// The leader does not replace a key that an administrator has set.
@@ -145,6 +146,6 @@ saml: {metadata_url: "https://sso.example.com/metadata"}
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
 	w.settled()
 	if got := w.secret(web, keyring.SecretSAML); !bytes.Equal(got, mine) {
-		t.Errorf("the key is %.20q", got)
+		t.Errorf("SAML key = %.20q, want the key that the administrator set", got)
 	}
 }

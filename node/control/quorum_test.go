@@ -28,7 +28,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 	lives, dies := w.joined(key, "lives", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "dies",
 		"ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	for _, j := range []*joiner{lives, dies} {
-		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
+		w.eventually("the node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 		must.Do(t, e.set(j.id(), "127.0.0.1:9", true))
 	}
 
@@ -55,7 +55,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 
 	w.allNodesReport()
 	if blast, err := w.blastRadius("lives"); err != nil || blast.Refusal != "" {
-		t.Errorf("as soon as it has heard them: %v, %v", blast, err)
+		t.Errorf("preview after all voters have reported = %v, %v; want no refusal", blast, err)
 	}
 
 	w.clock.advance(keyring.LiveWithin + time.Second)
@@ -78,14 +78,14 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 	_, err = w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: "dies", Reason: "scrapped"})
 	must.Do(t, err)
-	w.eventually("its removal", func() bool { member, _ := e.votes(dies); return !member })
+	w.eventually("the silent voter is removed from Raft", func() bool { member, _ := e.votes(dies); return !member })
 	wantKind(t, "one of two", attempts["revoke"](), fault.Denied,
 		"leave 1 live, but quorum requires 2; add control nodes first")
 
 	back := w.joined(w.boot, "back", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("a follower", func() bool { member, _ := e.votes(back); return member })
+	w.eventually("the replacement node is a Raft member", func() bool { member, _ := e.votes(back); return member })
 	must.Do(t, e.set(back.id(), "127.0.0.1:9", true))
 	w.allNodesReport()
 	must.Do(t, attempts["revoke"]())
-	w.eventually("its removal", func() bool { member, _ := e.votes(lives); return !member })
+	w.eventually("the revoked node is removed from Raft", func() bool { member, _ := e.votes(lives); return !member })
 }

@@ -357,7 +357,7 @@ func TestEveryCallHasItsRecord(t *testing.T) {
 		if call := w.handlers[name]; call != nil && !strings.HasPrefix(name, "Watch") {
 			_ = call(ctx, nil)
 			if w.commits.Load() != 0 {
-				t.Fatalf("%s is said to read, and has committed", name)
+				t.Fatalf("%s is listed as read-only, but made a commit", name)
 			}
 		}
 	}
@@ -375,16 +375,17 @@ func TestEveryCallHasItsRecord(t *testing.T) {
 		w.log.full.Store(false)
 		if !tc.works {
 			if !errors.Is(err, errFull) || w.commits.Load() != commits {
-				t.Fatalf("%s without room: %v, with %d commits; want a refusal", tc.rpc, err, w.commits.Load()-commits)
+				t.Fatalf("%s with a full audit log: got error %v and %d commits, want errFull and no commit",
+					tc.rpc, err, w.commits.Load()-commits)
 			}
 			err = call(ctx)
 		}
 		if err != nil {
-			t.Fatalf("%s for %s: %v", tc.rpc, tc.action, err)
+			t.Fatalf("%s (action %s) failed: %v", tc.rpc, tc.action, err)
 		}
 
 		if got := w.count(tc.action) - records; got != 1 {
-			t.Errorf("%s: %d records of %q, want 1", tc.rpc, got, tc.action)
+			t.Errorf("%s wrote %d audit records with action %q, want 1", tc.rpc, got, tc.action)
 		}
 		if r := w.newest(tc.action); isForAdmins(tc.rpc) && r.SourceIP != source {
 			t.Errorf("%s: the record lacks the caller's address: %+v", tc.rpc, r)
@@ -452,7 +453,7 @@ func wantEveryRPC(t *testing.T, cases []recordedCall) {
 	})
 	for name, services := range listed {
 		if services != 1 {
-			t.Errorf("%s: %d services have it, want 1", name, services)
+			t.Errorf("%s is a method of %d services, want 1", name, services)
 		}
 	}
 }

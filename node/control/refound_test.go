@@ -49,11 +49,12 @@ func TestARecoveryOfAnUnconfirmedRestoreHoldsBackTheSame(t *testing.T) {
 	must.Do(t, err)
 	if s := plan.Status; s.Restoration.Statement.NewEpoch != 3 || len(s.Keys) != 2 || len(s.Nodes) != 1 ||
 		s.Nodes[0].Id != proxy.id() {
-		t.Errorf("epoch %d; to be confirmed: keys %v, nodes %v", s.Restoration.Statement.NewEpoch, s.Keys, s.Nodes)
+		t.Errorf("plan has epoch %d and awaits confirmation of keys %v and nodes %v; want epoch 3, two keys and only the proxy",
+			s.Restoration.Statement.NewEpoch, s.Keys, s.Nodes)
 	}
 	for _, k := range plan.Status.Keys {
 		if k.Id == thief.ID() {
-			t.Error("a revoked key is to be confirmed")
+			t.Error("the revoked key is listed for confirmation, want it omitted")
 		}
 	}
 }
@@ -78,7 +79,7 @@ func TestWhatIsRevokedIsCounted(t *testing.T) {
 	must.Do(t, err)
 	if want := (&iapmeshv1.RevokedCount{Keys: 1, Nodes: 2, Users: 1}); !proto.Equal(plan.Status.Revoked, want) ||
 		len(plan.Status.Refused) != 0 {
-		t.Errorf("revoked %v, want %v; refused %v", plan.Status.Revoked, want, plan.Status.Refused)
+		t.Errorf("revoked counts = %v, want %v; refused = %v, want none", plan.Status.Revoked, want, plan.Status.Refused)
 	}
 }
 
@@ -145,7 +146,7 @@ func TestWhoIsTrustedNoMoreIsNoWriter(t *testing.T) {
 
 	want := map[string]bool{"active": true, "expired": true, "proxy": false, "thief": false}
 	if !maps.Equal(got, want) {
-		t.Errorf("%v, want %v", got, want)
+		t.Errorf("Writers = %v, want %v", got, want)
 	}
 }
 
@@ -157,7 +158,7 @@ func TestRestoreWarnsOfOldDeviceCRLs(t *testing.T) {
 
 		got := strings.Join(plan.Status.Problems, "\n")
 		if strings.Contains(got, "CRLs of DeviceAuthority laptops") != (urls != nil) {
-			t.Errorf("with crl_url %v, the owner reads %q", urls, got)
+			t.Errorf("with crl_url %v: problems = %q, want a CRL warning only if a URL is set", urls, got)
 		}
 	}
 }

@@ -82,12 +82,13 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 
 	warnings, err := w.set("orders", "us-east", "token")
 	if err != nil || !strings.Contains(warnings, "region us-east has no proxy") {
-		t.Errorf("before the first proxy: %q, %v", warnings, err)
+		t.Errorf("setting a secret for a region without proxies: warnings %q, error %v; want a \"has no proxy\" warning",
+			warnings, err)
 	}
 
 	eu, us := w.proxyIn("eu-west", "eu-1"), w.proxyIn("us-east", "us-1")
 	if got, other := w.reads(us, "orders"), w.reads(eu, "orders"); got != "token" || other != "" {
-		t.Errorf("us-east reads %q, and eu-west %q", got, other)
+		t.Errorf("the us-east proxy reads %q and the eu-west proxy reads %q, want \"token\" and nothing", got, other)
 	}
 
 	stored := *w.view().Keyring.Secrets[usGroup+"/"+keyring.UserSecret("orders")]
@@ -96,7 +97,7 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 			continue
 		}
 		if _, err := seal.OpenSecret(w.groupKey(eu, name), stored); err == nil || name == usGroup {
-			t.Errorf("eu-west decrypts it with the key of %s", name)
+			t.Errorf("the eu-west proxy can decrypt the us-east secret with the key of group %s", name)
 		}
 	}
 
@@ -106,7 +107,7 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 			must.Do(t, second(w.set(kid, "us-east", "no key")))
 			must.Do(t, w.unset(kid, "us-east"))
 			if w.view().Keyring.Secrets[usGroup+"/"+kid] != key {
-				t.Error("the assertion key was changed")
+				t.Error("setting and deleting a secret with the same name changed the assertion key")
 			}
 		}
 	}
@@ -118,13 +119,13 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "us-1"})
 	must.Do(t, err)
 	if s := revoked.RegionSecrets; len(s) != 201 || s[0].Name != "orders" || s[0].Region != "us-east" {
-		t.Errorf("%d secrets are to be replaced", len(s))
+		t.Errorf("Revoke lists %d region secrets to replace, want 201, starting with orders in us-east", len(s))
 	}
 
-	w.eventually("all secrets under a new key", func() bool { return w.openedBy(stolen) == 0 })
+	w.eventually("all secrets are re-encrypted with a new key", func() bool { return w.openedBy(stolen) == 0 })
 	next := w.proxyIn("us-east", "us-2")
 	if got := w.reads(next, "orders"); got != "token" || w.reads(us, "orders") != "" {
-		t.Errorf("the next proxy reads %q", got)
+		t.Errorf("the new proxy reads %q, want \"token\", and nothing for the revoked proxy", got)
 	}
 	must.Do(t, secrets.Check(w.view().Keyring, seal.Member{Node: next.id(), Key: next.sealing}))
 
@@ -163,7 +164,8 @@ func TestLimitingASecretToARegion(t *testing.T) {
 
 	const both = "both for a region and for all regions"
 	if warnings, err := w.set("orders", "us-east", "new"); err != nil || !strings.Contains(warnings, both) {
-		t.Errorf("set: %q, %v", warnings, err)
+		t.Errorf("setting a regional copy: warnings %q, error %v; want a warning that a shared copy also exists",
+			warnings, err)
 	}
 	wantWarning("", both)
 	wantKind(t, "eu-west needs it", deleteShared(), fault.Conflict, "proxies in eu-west connect")
@@ -180,12 +182,12 @@ func TestLimitingASecretToARegion(t *testing.T) {
 	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
 	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.confirm()
-	w.eventually("the restored secret", func() bool { return w.reads(us, "lost") == "saved" })
+	w.eventually("the us-east proxy can read the restored secret", func() bool { return w.reads(us, "lost") == "saved" })
 
 	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(shared))))
 	if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("orders")] != nil ||
 		w.reads(w.firstNode, "orders") != "new" {
-		t.Error("an older snapshot has given the secret to all regions again")
+		t.Error("restoring an older snapshot brought back the shared secret or lost the regional value")
 	}
 }
 
@@ -202,7 +204,7 @@ func TestARoleOfPostgresNeedsItsSecretInTheRegion(t *testing.T) {
 	must.Do(t, err)
 	for _, name := range []string{"orders", "shared", "absent"} {
 		if all := strings.Join(applied.Warnings, "\n"); !strings.Contains(all, "set secret "+name+" --region us-east") {
-			t.Errorf("%s: warnings: %s", name, all)
+			t.Errorf("no warning asks to set secret %s in us-east; warnings: %s", name, all)
 		}
 	}
 

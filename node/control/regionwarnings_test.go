@@ -27,7 +27,7 @@ func TestApplyWarnsOfARegionWithoutNodes(t *testing.T) {
 		got := strings.Join(resp.Warnings, "\n")
 		if strings.Contains(got, "no node is in region "+c.region) != c.warns ||
 			strings.Contains(got, "Known regions: eu-west") != c.warns {
-			t.Errorf("%+v: %s", c, got)
+			t.Errorf("case %+v: warnings = %q, want an unknown-region warning only if warns is true", c, got)
 		}
 	}
 }

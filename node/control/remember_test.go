@@ -86,7 +86,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 	}
 
 	if w.key(lost.ID()).State != keyring.KeySuspended {
-		t.Fatalf("what was refused was written: the key is %s", w.key(lost.ID()).State)
+		t.Fatalf("state of the key after the rejected reports = %s, want it still suspended", w.key(lost.ID()).State)
 	}
 
 	list := restore.Status(w.view()).ListDigest
@@ -94,15 +94,17 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 	k := w.view().Keyring
 	switch {
 	case k.Keys[lost.ID()].State != keyring.KeyRevoked, k.Keys[known.ID()].State != keyring.KeySuspended:
-		t.Errorf("keys: lost %s, known %s", k.Keys[lost.ID()].State, k.Keys[known.ID()].State)
+		t.Errorf("key states: lost %s, known %s; want revoked and suspended",
+			k.Keys[lost.ID()].State, k.Keys[known.ID()].State)
 	case k.Nodes[thief.id()].State != keyring.NodeRevoked, k.Nodes[proxy.id()].State != keyring.NodeQuarantined:
-		t.Errorf("nodes: thief %s, px %s", k.Nodes[thief.id()].State, k.Nodes[proxy.id()].State)
+		t.Errorf("node states: thief %s, px %s; want revoked and quarantined",
+			k.Nodes[thief.id()].State, k.Nodes[proxy.id()].State)
 	case k.Nodes[w.firstNode.id()].State != keyring.NodeActive:
-		t.Error("on a node's word the leader is revoked")
+		t.Error("a node's report revoked the leader, want the leader still active")
 	case !k.Admins[keyring.AdminID(public(w.admin))].RevokedAt.IsZero():
-		t.Error("on a node's word nobody is left to confirm")
+		t.Error("a node's report revoked the only administrator, so nobody could confirm the restore")
 	case k.Blocked("dev/eve") == nil:
-		t.Error("eve is not blocked")
+		t.Error("dev/eve is not blocked, want the reported block applied")
 	}
 
 	refused := ""
@@ -111,7 +113,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 	}
 	for _, want := range []string{"key " + lost.ID(), "node " + thief.id(), "user dev/eve"} {
 		if !strings.Contains(refused, want+" node/"+proxy.id()) {
-			t.Errorf("the record does not say who remembers %s:\n%s", want, refused)
+			t.Errorf("the restore record does not name the proxy as the source of denial %s:\n%s", want, refused)
 		}
 	}
 
@@ -119,7 +121,8 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 	must.Do(t, second(w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)))
 	if w.view().Keyring.Restoration.Refused[0].Value != k.Restoration.Refused[0].Value ||
 		len(w.view().Keyring.Restoration.Refused) != len(k.Restoration.Refused) {
-		t.Errorf("told again from %s: %v", before, w.view().Keyring.Restoration.Refused)
+		t.Errorf("denials after repeating the report at revision %s = %v, want them unchanged",
+			before, w.view().Keyring.Restoration.Refused)
 	}
 
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", list, nil, false)
@@ -158,7 +161,7 @@ func TestWhatANodeRemembersIsBounded(t *testing.T) {
 	must.Do(t, say(other, 8, 9))
 	if k := w.view().Keyring; k.Blocked("dev/7") != nil || k.Blocked("dev/6") == nil ||
 		k.Blocked("dev/8") == nil {
-		t.Error("what was refused is written, or what was not is not")
+		t.Error("want dev/6 and dev/8 blocked, and dev/7 from the rejected report not blocked; at least one differs")
 	}
 }
 
@@ -185,7 +188,7 @@ func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
 	select {
 	case <-writing:
 	case err := <-written:
-		t.Fatalf("the node remembers nothing: %v", err)
+		t.Fatalf("the genuine report returned %v before any commit, want it to write a denial", err)
 	}
 
 	go func() { refused <- second(w.Restores.ReportDenials(t.Context(), forged, ekm)) }()
@@ -193,7 +196,7 @@ func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
 	case err := <-refused:
 		wantKind(t, "a stranger", err, fault.Denied, "")
 	case <-time.After(patience):
-		t.Error("a stranger waits for a writer")
+		t.Error("the forged report is blocked behind the write lock, want it rejected immediately")
 	}
 
 	close(goOn)
@@ -241,16 +244,16 @@ func FuzzRemember(f *testing.F) {
 		after := w.view().Keyring
 		if after.Closed() == nil || !after.Nodes[w.firstNode.id()].Trusted() ||
 			after.Admins[keyring.AdminID(public(w.admin))].Check(w.clock.now()) != nil {
-			t.Fatal("what a node remembers opened the mesh, or took away who leads or who is to confirm")
+			t.Fatal("the report reopened the mesh, or revoked the leader or the administrator who must confirm")
 		}
 		for id, k := range after.Keys {
 			if old := before.Keys[id]; old == nil || keyring.KeyGrantsAccess(old, k) {
-				t.Fatalf("key %s is %s", id, k.State)
+				t.Fatalf("the report created key %s or gave it more access: state %s", id, k.State)
 			}
 		}
 		for id, n := range after.Nodes {
 			if old := before.Nodes[id]; old == nil || keyring.NodeGrantsAccess(old, n) {
-				t.Fatalf("node %s is %s", id, n.State)
+				t.Fatalf("the report created node %s or gave it more access: state %s", id, n.State)
 			}
 		}
 	})

@@ -96,7 +96,7 @@ func TestStopConfirmationEndsWithQuarantine(t *testing.T) {
 	w.wantUnconfirmed("after the proxy says that it serves", "proxy")
 
 	w.clock.advance(time.Second)
-	w.eventually("the release", func() bool {
+	w.eventually("the node is released", func() bool {
 		_, err := w.Provision.ReleaseNode(t.Context(), &iapmeshv1.ReleaseNodeRequest{Node: proxy.id(), Reason: "ok"})
 		return err == nil
 	})

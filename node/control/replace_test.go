@@ -70,24 +70,25 @@ func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
 	wantKind(t, "a role that the key does not grant",
 		join(current(key, "web1", "eu-west", iapmeshv1.Role_ROLE_CONTROL)), fault.Denied, "grants")
 	if s := w.node(dead).State; s != keyring.NodeActive {
-		t.Fatalf("after refused joins, the old node is %s", s)
+		t.Fatalf("state of the old node after the rejected joins = %s, want active", s)
 	}
 
 	must.Do(t, join(rebuilt))
 	must.Do(t, join(rebuilt)) // a retry after a lost response succeeds
 	if w.node(dead).State != keyring.NodeLeft || w.node(alive).State != keyring.NodeActive ||
 		w.view().Keyring.NodeNamed("web1").ID != rebuilt.id() {
-		t.Errorf("old: %s, new: %s, other: %s", w.node(dead).State, w.node(rebuilt).State, w.node(alive).State)
+		t.Errorf("states: old node %s, new node %s, other node %s; want the old node left, the new node named web1, and the other node active",
+			w.node(dead).State, w.node(rebuilt).State, w.node(alive).State)
 	}
 	for _, k := range w.view().Keyring.SigningKeysOf(dead.id()) {
 		if k.State == keyring.SigningActive || k.State == keyring.SigningAnnounced {
-			t.Errorf("a session key of the old node is %s", k.State)
+			t.Errorf("a session key of the replaced node is %s, want it unable to sign", k.State)
 		}
 	}
 
 	records := w.auditLog.with(audit.KindAdmin, "action", "node.left")
 	if len(records) != 1 || records[0].Detail["reason"] != "replaced by node "+rebuilt.id() {
-		t.Errorf("records: %v", records)
+		t.Errorf("node.left audit records = %v, want one whose reason names the replacement", records)
 	}
 }
 

@@ -20,7 +20,7 @@ func (w *world) idle(j *joiner) *process {
 	p.in <- &iapmeshv1.ReportRequest{TakesPrompts: true, Report: &iapmeshv1.NodeReport{Version: "v1",
 		AuditLogEnd: &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Size: 3}}}
 	if answer := <-p.out; !answer.TakesBrief {
-		w.t.Fatalf("the answer is %v", answer)
+		w.t.Fatalf("response to the first report = %v, want TakesBrief set", answer)
 	}
 	return p
 }
@@ -44,13 +44,13 @@ func TestABriefReportCountsAsAWholeOne(t *testing.T) {
 
 	got, _ := w.Reports.Get(px.id())
 	if !w.Reports.Live(px.id()) || got.Version != "v1" || state.RevisionOf(got.Revision) != joined {
-		t.Errorf("the leader has %v", got)
+		t.Errorf("the leader's stored report = %v, want a live node with version v1 at its join revision", got)
 	}
 	if end := w.endInStatus(w.Controller, px); end.GetSize() != 3 || !end.At.AsTime().Equal(w.clock.now()) {
-		t.Errorf("the end of its log is %v", end)
+		t.Errorf("audit log end in the status = %v, want size 3 at the current time", end)
 	}
 	if w.written(state.NodePath(px.id())) != joined {
-		t.Error("an idle node has caused a commit")
+		t.Error("the idle node's record was rewritten, want no commit")
 	}
 }
 
@@ -67,7 +67,8 @@ func TestOnlyControlNodesCauseAQuorumRound(t *testing.T) {
 		s := &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
 		must.Do(t, server.Report(s))
 		if asked != control || s.out[0].Pong.Stale == control || s.out[0].TakesBrief {
-			t.Errorf("control node: %v, quorum round: %v, answer: %v", control, asked, s.out[0])
+			t.Errorf("control node = %v: quorum round = %v, response = %v; want a quorum round and a fresh pong only for a control node, and TakesBrief unset",
+				control, asked, s.out[0])
 		}
 	}
 }
@@ -86,7 +87,7 @@ func TestAnIdleProcessIsPromptedToProveThatItLives(t *testing.T) {
 				first.saysBriefly(&iapmeshv1.BriefReport{})
 			}
 		case <-second.out:
-			t.Fatal("the second process has taken the place of the first")
+			t.Fatal("the leader accepted the second process, want it rejected while the first one responds")
 		case err := <-second.ended:
 			wantKind(t, "the second process", err, fault.Conflict, "another process is running as this node")
 			return
@@ -102,7 +103,7 @@ func TestALeaderThatStepsDownSendsIdleNodesAway(t *testing.T) {
 
 	stop()
 	if m := <-p.out; !m.Prompt {
-		t.Fatalf("it sends %v", m)
+		t.Fatalf("message after the leader stepped down = %v, want a prompt", m)
 	}
 
 	p.saysBriefly(&iapmeshv1.BriefReport{})

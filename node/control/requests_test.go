@@ -143,12 +143,13 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	if !slices.Contains(w.view().FeaturesInUse(), "temporary-groups") {
-		t.Error("the kind has passed no feature gate")
+		t.Error("the temporary-groups feature is not in use after applying a TemporaryGroup")
 	}
 
 	first := w.asks("root", time.Hour)
 	if again := w.asks("root", time.Hour); again != first || len(w.toTell()) != 0 {
-		t.Errorf("a repeated call gives %s after %s, and without a webhook %q wait", again, first, w.toTell())
+		t.Errorf("the repeated request has ID %s, want %s; pending webhook messages = %q, want none",
+			again, first, w.toTell())
 	}
 	wantKind(t, "to change what the approver sees", second(w.ask("ana", "root", "other", 4*time.Hour)), fault.Conflict, "already")
 
@@ -162,7 +163,7 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 
 	if left := w.like("ana", func(s *sessions.Session) { s.Identity.Groups = nil }); w.view().Memberships(
 		&w.sessions[left].Identity, w.clock.now()) != nil {
-		t.Error("who is no requester any more is still a member")
+		t.Error("a user who left the requesters' group is still a member, want no membership")
 	}
 
 	longer, shorter := "", ""
@@ -177,12 +178,12 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 	w.wantFor("deleted with its extensions", 0)
 	if diff := cmp.Diff([]string{"access.request okta/ana the disk is full", "access.approve okta/bob",
 		"access.withdraw admin/ana over"}, w.steps(first)); diff != "" {
-		t.Error(diff)
+		t.Errorf("audit records of the request (-want +got):\n%s", diff)
 	}
 
 	must.Do(t, second(admin.DeleteMembership(ctx, &iapmeshv1.DeleteMembershipRequest{Id: first, Reason: "again"})))
 	if steps := w.steps(first); steps[len(steps)-1] != "access.withdraw admin/ana again" {
-		t.Errorf("a call whose first try had no record gets none: %q", steps)
+		t.Errorf("audit records = %q, want the last one to record the repeated deletion", steps)
 	}
 
 	for user, to := range map[string]iapmeshv1.AccessRequestState{"bob": refuse, "ana": withdraw} {
@@ -199,7 +200,7 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 	wantKind(t, "after a day", w.answer("bob", late, refuse), fault.Conflict, "has ended")
 
 	w.run(w.service.Run)
-	w.eventually("what ended a day ago is deleted", func() bool { return len(w.view().AccessRequests()) == 1 })
+	w.eventually("the requests that ended a day ago are deleted", func() bool { return len(w.view().AccessRequests()) == 1 })
 }
 
 func TestWhoMayAskAndApprove(t *testing.T) {
@@ -216,7 +217,7 @@ func TestWhoMayAskAndApprove(t *testing.T) {
 		"between 1s and 1h":       second(w.ask("ana", "fire", "why", -time.Hour)),
 	} {
 		if err == nil || !strings.Contains(err.Error(), says) {
-			t.Errorf("%v, want %q", err, says)
+			t.Errorf("AskForAccess: got error %v, want one that contains %q", err, says)
 		}
 	}
 
@@ -281,21 +282,22 @@ func TestRequestsAreLimitedAndEmergenciesAreLoud(t *testing.T) {
 	}
 	wantKind(t, "a sixth", second(w.ask("ana", "root", "why", time.Hour)), fault.Exhausted, "5 open requests")
 	if warnings := grants.Warnings(w.view()); len(warnings) > 0 {
-		t.Errorf("without an emergency: %v", warnings)
+		t.Errorf("warnings before any self-approval = %v, want none", warnings)
 	}
 
 	for range 25 {
 		id := w.asks("fire", time.Hour)
 		w.wantFor("in an emergency", time.Hour)
 		if steps := w.steps(id); len(steps) != 2 || steps[1] != "access.approve okta/ana" || !slices.Contains(w.toTell(), id) {
-			t.Fatalf("recorded %q, told %q", steps, w.toTell())
+			t.Fatalf("audit records = %q, pending webhook messages = %q; want a request, a self-approval and a webhook message",
+				steps, w.toTell())
 		}
 		must.Do(t, w.answer("ana", id, withdraw))
 	}
 
 	wantKind(t, "the 31st", second(w.ask("ana", "fire", "why", time.Hour)), fault.Exhausted, "30 requests")
 	if warnings := grants.Warnings(w.view()); len(warnings) != 1 || !strings.Contains(warnings[0].Text, "ana@example.com") {
-		t.Errorf("to withdraw must not end the warning: %v", warnings)
+		t.Errorf("warnings after withdrawing = %v, want the self-approval warning about ana to remain", warnings)
 	}
 }
 
@@ -315,16 +317,17 @@ func TestAUserCannotSilenceTheirEmergency(t *testing.T) {
 		&iapmeshv1.AskForAccessRequest{Token: "ana", Group: "fire", Reason: "why", Duration: durationpb.New(time.Hour)})
 	id := resp.GetRequest().GetId()
 	if err != nil || len(w.steps(id)) != 2 || len(w.toTell()) != 1 {
-		t.Fatalf("after hanging up during the commit: recorded %q, told %q: %v", w.steps(id), w.toTell(), err)
+		t.Fatalf("after disconnecting during the commit: audit records = %q, pending webhook messages = %q, error = %v; want two records, one message and no error",
+			w.steps(id), w.toTell(), err)
 	}
 
 	must.Do(t, errOf(w.Provision.Revoke(t.Context(), "okta",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/ana"})))
 	w.run(w.service.Run)
-	w.eventually("the end is recorded", func() bool { return len(w.steps(id)) == 3 })
+	w.eventually("the audit log records the end of the membership", func() bool { return len(w.steps(id)) == 3 })
 	w.wantFor("after the revocation", 0)
 	if warnings := grants.Warnings(w.view()); len(warnings) != 1 {
-		t.Errorf("a revocation must not end the warning: %v", warnings)
+		t.Errorf("warnings after the revocation = %v, want the self-approval warning to remain", warnings)
 	}
 }
 
@@ -375,10 +378,11 @@ func TestWhatEndsAMembershipForGood(t *testing.T) {
 			w.wantFor("before the leader has deleted it", 0)
 
 			w.run(w.service.Run)
-			w.eventually("the end is recorded", func() bool { return len(w.steps(id)) == 3 })
+			w.eventually("the audit log records the end of the membership", func() bool { return len(w.steps(id)) == 3 })
 			if step := w.steps(id)[2]; !strings.HasPrefix(step, "access.end leader") || !strings.Contains(step, why) ||
 				w.view().HasAccessRequests() {
-				t.Errorf("%q; still stored: %t", step, w.view().HasAccessRequests())
+				t.Errorf("last audit record = %q, request still stored = %t; want access.end by the leader with reason %v, and the request deleted",
+					step, w.view().HasAccessRequests(), why)
 			}
 		})
 	}

@@ -28,7 +28,7 @@ func (w *world) saved() restore.Input {
 	must.Do(w.t, err)
 	var header *iapmeshv1.SnapshotHeader
 	var entries []store.Entry
-	w.eventually("a snapshot", func() bool { // Save can fail while a recipient group is being updated
+	w.eventually("a snapshot is saved", func() bool { // Save can fail while a recipient group is being updated
 		header, entries, err = w.Restores.Save(w.t.Context(), "admin/ana", opening.PublicKey())
 		return err == nil
 	})
@@ -107,7 +107,7 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 		}
 		if r := w.view().Keyring.Restoration; r != nil {
 			if w.view().Keyring.Closed() == nil {
-				t.Fatalf("attempt %d: the mesh is open after a restore that ended with %v", attempt, err)
+				t.Fatalf("attempt %d: the mesh is open after the restore failed with %v, want it closed", attempt, err)
 			}
 			other := w.signed(saved)
 			other.Statement.Digest = bytes.Repeat([]byte{1}, 32)
@@ -122,13 +122,13 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 	w.engine.setSpoil(nil)
 
 	if commits < 4 {
-		t.Errorf("%d commits failed: too few for a restoration of 250 keys", commits)
+		t.Errorf("%d commits were interrupted, want at least 4 for a restore of 250 keys", commits)
 	}
 	status := restore.Status(w.view())
 	if status.Restoration.Phase != iapmeshv1.RestorationPhase_RESTORATION_PHASE_AWAITING_CONFIRMATION ||
 		status.Revision.Epoch != 2 || len(status.Keys) != 251 {
-		t.Fatalf("phase %s in epoch %d with %d keys", status.Restoration.Phase, status.Revision.Epoch,
-			len(status.Keys))
+		t.Fatalf("restore is in phase %s, epoch %d, with %d keys; want awaiting confirmation, epoch 2 and 251 keys",
+			status.Restoration.Phase, status.Revision.Epoch, len(status.Keys))
 	}
 
 	w.confirm("key-007")
@@ -142,10 +142,11 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 		}
 	}
 	if active != 250 || held != 1 || w.key(thief.ID()).State != keyring.KeyRevoked {
-		t.Errorf("%d keys active, %d held back, the thief's %s", active, held, w.key(thief.ID()).State)
+		t.Errorf("%d keys are active, %d are held back, and the thief's key is %s; want 250, 1 and revoked",
+			active, held, w.key(thief.ID()).State)
 	}
 	if n := len(w.auditLog.with(audit.KindAdmin, "action", "snapshot.restore")); n == 0 {
-		t.Error("no record of the restoration")
+		t.Error("the audit log has no snapshot.restore record")
 	}
 }
 
@@ -176,10 +177,10 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 	must.Do(t, err)
 	w.engine.setSpoil(nil)
 	if !once || w.key(secret.ID()).State != keyring.KeyRevoked {
-		t.Fatalf("a key that was revoked meanwhile is %s", w.key(secret.ID()).State)
+		t.Fatalf("state of the key that was revoked during the restore = %s, want revoked", w.key(secret.ID()).State)
 	}
 	if w.node(proxy).State != keyring.NodeQuarantined || w.node(w.firstNode).State != keyring.NodeActive {
-		t.Errorf("the proxy is %s, the leader %s", w.node(proxy).State, w.node(w.firstNode).State)
+		t.Errorf("states: proxy %s, leader %s; want quarantined and active", w.node(proxy).State, w.node(w.firstNode).State)
 	}
 
 	// A revocation between reading the list and confirming it is kept as well.
@@ -195,7 +196,7 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 
 	w.confirm()
 	if w.node(proxy).State != keyring.NodeRevoked {
-		t.Errorf("a node that was revoked meanwhile is %s", w.node(proxy).State)
+		t.Errorf("state of the node that was revoked before the confirmation = %s, want revoked", w.node(proxy).State)
 	}
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", list.ListDigest, nil, false)
 	wantKind(t, "confirmed twice", err, fault.Conflict, "already confirmed")
@@ -240,7 +241,7 @@ func TestWhoMayRestoreWhat(t *testing.T) {
 	}
 
 	if _, _, err := w.Restores.Restore(t.Context(), "admin/bob", w.signed(saved)); !fault.Is(err, fault.Denied) {
-		t.Errorf("called by another than signed: %v", err)
+		t.Errorf("Restore by an administrator who did not sign the statement: got error %v, want Denied", err)
 	}
 
 	replayed := w.signed(saved)
@@ -250,16 +251,16 @@ func TestWhoMayRestoreWhat(t *testing.T) {
 	dry.OpeningKey = nil
 	replayed.Statement.DryRun = false
 	if _, _, err := w.Restores.Restore(t.Context(), "admin/ana", replayed); !fault.Is(err, fault.Denied) {
-		t.Errorf("a dry run's signature for a restoration: %v", err)
+		t.Errorf("Restore with the signature of a dry run: got error %v, want Denied", err)
 	}
 
 	w.issue(nil)
 	status, _, err := w.Restores.Restore(t.Context(), "admin/ana", dry)
 	if err != nil || status.Writes == 0 || status.Restoration == nil {
-		t.Errorf("dry run: %v, %v", status, err)
+		t.Errorf("dry run = %v, %v; want a status with planned writes", status, err)
 	}
 	if w.view().Keyring.Restoration != nil || w.view().Keyring.Closed() != nil || w.view().Revision.Epoch != 1 {
-		t.Error("a dry run has written something")
+		t.Error("the dry run started a restore, want the state unchanged")
 	}
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", nil, nil, false)
 	wantKind(t, "nothing to confirm", err, fault.Conflict, "never restored")
@@ -286,7 +287,7 @@ func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "px"})
 	must.Do(t, err)
-	w.eventually("proxies' next key",
+	w.eventually("the revoked proxy is removed from the proxies' group",
 		func() bool { return !seal.IsMember(*w.view().Keyring.Groups[keyring.GroupProxies], proxy.id()) })
 	_, err = w.engine.Store.Commit(context.Background(),
 		store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, keyring.UserSecret("lost"))}})
@@ -295,7 +296,7 @@ func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
 	if got := w.view().Config.Digest; got != want {
-		t.Errorf("configuration %x, want the snapshot's %x", got, want)
+		t.Errorf("configuration digest = %x, want the snapshot's %x", got, want)
 	}
 	member := seal.Member{Node: w.firstNode.id(), Key: w.firstNode.sealing}
 	for name, want := range map[string]string{"lost": "old lost", "changed": "new changed"} {
@@ -307,10 +308,10 @@ func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
 
 	w.confirm()
 	if w.node(proxy).State != keyring.NodeRevoked {
-		t.Errorf("px is %s", w.node(proxy).State)
+		t.Errorf("state of the proxy that was revoked after the snapshot = %s, want revoked", w.node(proxy).State)
 	}
 	if _, err := w.Provision.Join(t.Context(), newJoiner(t, w.boot, "again", "eu-west").attempt()); err != nil {
-		t.Errorf("after the confirmation nobody joins: %v", err)
+		t.Errorf("Join after the confirmation failed: %v", err)
 	}
 }
 
@@ -334,12 +335,12 @@ func TestAQuarantineBeforeTheConfirmationOutlastsIt(t *testing.T) {
 		&iapmeshv1.QuarantineNodeRequest{Node: "alone", Reason: "its disk is elsewhere"})
 	must.Do(t, err)
 	if n := len(w.auditLog.with(audit.KindRevocation, "action", "node.quarantine")); n != 1 {
-		t.Errorf("%d records of the quarantine", n)
+		t.Errorf("node.quarantine audit records = %d, want 1", n)
 	}
 	_, changed, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: other.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})
 	if err != nil || len(changed) != 1 {
-		t.Fatalf("cascade: %v, %v", changed, err)
+		t.Fatalf("RevokeKey affected %v (error %v), want one node", changed, err)
 	}
 
 	w.confirm()

@@ -38,7 +38,7 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 	w.confirm(listed.ID())
 	for _, id := range []string{listed.ID(), unlisted.ID(), scheduled.ID(), proposal.ID(), rotated.ID()} {
 		if k := w.key(id); k.State != keyring.KeySuspended {
-			t.Fatalf("key %s is %s after the confirmation", k.Name, k.State)
+			t.Fatalf("state of key %s after the confirmation = %s, want suspended", k.Name, k.State)
 		}
 		_, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", id)
 		must.Do(t, err)
@@ -46,7 +46,7 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 
 	for _, secret := range []keyring.ProvisioningSecret{listed, unlisted} {
 		if k := w.key(secret.ID()); !k.AwaitsApproval() {
-			t.Errorf("key %s, which nobody approved, is %s", k.Name, k.State)
+			t.Errorf("unapproved key %s is %s, want it to await approval", k.Name, k.State)
 		}
 		_, err := w.Provision.Join(t.Context(), newJoiner(t, secret, "alone", "eu-west",
 			iapmeshv1.Role_ROLE_CONTROL).attempt())
@@ -55,17 +55,17 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 		wantKind(t, "approve", err, fault.Denied, "another administrator must")
 	}
 	if k := w.key(proposal.ID()); !k.Proposed() {
-		t.Errorf("the proposal is %s", k.State)
+		t.Errorf("state of the proposed key = %s, want it still proposed", k.State)
 	}
 	if k := w.key(rotated.ID()); k.State != keyring.KeyRetiring {
-		t.Errorf("the rotated key is %s", k.State)
+		t.Errorf("state of the rotated key = %s, want retiring", k.State)
 	}
 
 	must.Do(t, w.complete(w.firstNode, scheduled.ID(), proposal.ID()))
 	for id, want := range map[string]keyring.KeyState{scheduled.ID(): keyring.KeyRetiring,
 		proposal.ID(): keyring.KeyActive} {
 		if k := w.key(id); k.State != want {
-			t.Errorf("after the completion: %s, want %s", k.State, want)
+			t.Errorf("key state after completing the rotation = %s, want %s", k.State, want)
 		}
 	}
 
@@ -74,7 +74,7 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 	must.Do(t, err)
 	k, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", proposal.ID())
 	if err != nil || k.State != keyring.KeyActive {
-		t.Errorf("resumed: %v, %v", k, err)
+		t.Errorf("ResumeKey = %v, %v; want an active key", k, err)
 	}
 }
 
@@ -108,7 +108,7 @@ func TestWhoNamedTheRotatorDoesNotApproveItsProposal(t *testing.T) {
 	must.Do(t, err)
 	must.Do(t, w.complete(w.firstNode, secret.ID(), next.ID()))
 	if k := w.key(next.ID()); k.State != keyring.KeyActive || k.ScheduledBy != "admin/ana" {
-		t.Errorf("completed: %+v", k)
+		t.Errorf("key after the completed rotation = %+v, want it active and scheduled by admin/ana", k)
 	}
 }
 
@@ -133,7 +133,7 @@ func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
 	if k := w.key(later.ID()); k.State != keyring.KeySuspended {
-		t.Errorf("a used-up key that the snapshot does not know, and that would be rotated, is %s", k.State)
+		t.Errorf("state of an exhausted, scheduled key that is newer than the snapshot = %s, want suspended", k.State)
 	}
 
 	w.ask(usedUp.ID())
@@ -148,7 +148,7 @@ func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
 	must.Do(t, w.complete(w.firstNode, usedUp.ID(), next.ID()))
 	k, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", later.ID())
 	if err != nil || k.State != keyring.KeyExhausted {
-		t.Errorf("resumed: %v, %v", k, err)
+		t.Errorf("ResumeKey = %v, %v; want an exhausted key", k, err)
 	}
 }
 

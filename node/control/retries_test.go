@@ -110,7 +110,7 @@ func TestEveryChangeIsAppliedOnce(t *testing.T) {
 		id, records, receipts := rand.Text(), w.count(tc.action), len(w.receipts())
 		first, err := client.call(id, tc.rpc, req)
 		if err != nil {
-			t.Fatalf("%s: %v", tc.rpc, err)
+			t.Fatalf("first call of %s failed: %v", tc.rpc, err)
 		}
 		if len(w.receipts()) != receipts+1 {
 			t.Errorf("%s stores no receipt: call receipt.Complete in its commit", tc.rpc)
@@ -122,7 +122,7 @@ func TestEveryChangeIsAppliedOnce(t *testing.T) {
 		commits := w.commits.Load()
 		again, err := client.call(id, tc.rpc, req)
 		if err != nil {
-			t.Fatalf("the retry of %s: %v", tc.rpc, err)
+			t.Fatalf("retry of %s failed: %v", tc.rpc, err)
 		}
 		if diff := cmp.Diff(first, again, stableFields); diff != "" {
 			t.Errorf("the retry of %s has another response (-first +retry):\n%s", tc.rpc, diff)
@@ -131,7 +131,7 @@ func TestEveryChangeIsAppliedOnce(t *testing.T) {
 			t.Errorf("the retry of %s has no rollout to wait for", tc.rpc)
 		}
 		if n, more := w.count(tc.action)-records, w.commits.Load()-commits; n != 1 || more != 0 {
-			t.Errorf("%s: %d audit records, and %d commits by the retry", tc.rpc, n, more)
+			t.Errorf("%s wrote %d audit records and its retry made %d commits, want 1 and 0", tc.rpc, n, more)
 		}
 	}
 
@@ -182,7 +182,7 @@ func TestReusedIDDoesNotSkipAnotherChange(t *testing.T) {
 	}
 
 	if n := w.count("revoke.user"); n != 2 {
-		t.Errorf("%d revocations, want 2", n)
+		t.Errorf("revoke.user audit records = %d, want 2", n)
 	}
 }
 
@@ -203,7 +203,7 @@ func TestRetriedCascadeReportsItsNodes(t *testing.T) {
 	must.Do(t, err)
 	want, got := first.(*v1.RevokeKeyResponse).Blast, again.(*v1.RevokeKeyResponse).Blast
 	if diff := cmp.Diff(want, got, stableFields); diff != "" || len(got.Nodes) != 1 {
-		t.Errorf("the retry reports %d nodes (-first +retry):\n%s", len(got.Nodes), diff)
+		t.Errorf("the retry reports %d nodes, want 1 and the same blast radius (-first +retry):\n%s", len(got.Nodes), diff)
 	}
 	if !w.node(px).Trusted() {
 		t.Error("the retry has quarantined the node again")
@@ -222,7 +222,7 @@ func TestCommitInDoubtIsResolvedByItsReceipt(t *testing.T) {
 
 	_, err := newRetryingClient(w).call(rand.Text(), "RotateAuthority", &v1.RotateAuthorityRequest{})
 	if n := len(w.view().Keyring.Authorities); err != nil || n != 2 {
-		t.Errorf("%d CAs: %v", n, err)
+		t.Errorf("got %d CAs and error %v, want 2 CAs and no error", n, err)
 	}
 }
 
@@ -243,7 +243,7 @@ func TestConcurrentAttemptsCommitOnce(t *testing.T) {
 	attempts.Wait()
 
 	if n := w.count("revoke.user"); n != 1 {
-		t.Errorf("%d revocations, want 1", n)
+		t.Errorf("revoke.user audit records = %d, want 1", n)
 	}
 }
 
@@ -274,10 +274,10 @@ func TestReceiptsArePrivateAndExpire(t *testing.T) {
 	must.Do(t, second(newRetryingClient(w).call(rand.Text(), "IssueKey", req)))
 
 	if stored := w.receipts(); len(stored) != 1 || bytes.Contains(stored[0].Value, []byte(name)) {
-		t.Fatalf("want one encrypted receipt: %v", stored)
+		t.Fatalf("stored receipts = %v, want one that does not contain the key's name in plain text", stored)
 	}
 	if slices.ContainsFunc(w.saved().Entries, isReceipt) {
-		t.Error("a snapshot has the receipt")
+		t.Error("the snapshot contains the receipt, want it left out")
 	}
 	if used := w.view().FeaturesInUse(); len(used) > 0 {
 		t.Errorf("the receipt has enabled %v, which prevents a rollback", used)
@@ -292,5 +292,5 @@ func TestReceiptsArePrivateAndExpire(t *testing.T) {
 		w.pass(20 * time.Minute)
 		w.settled()
 	}
-	w.eventually("the deletion of the receipt", func() bool { return len(w.receipts()) == 0 })
+	w.eventually("the receipt is deleted", func() bool { return len(w.receipts()) == 0 })
 }

@@ -213,7 +213,7 @@ func TestApplyNamesTheChangesThatItReverts(t *testing.T) {
 		}
 		for _, dryRun := range []bool{true, false} {
 			if got := revertsOf(w.write(name, steps[len(steps)-1], dryRun)); !slices.EqualFunc(got, want, matches) {
-				t.Errorf("%s, dry run %t: got %v, want %q", name, dryRun, got, want)
+				t.Errorf("%s, dry run %t: revert findings = %v, want %q", name, dryRun, got, want)
 			}
 		}
 	}
@@ -245,7 +245,7 @@ func TestUnchangedApplyIsRecordedOncePerWriter(t *testing.T) {
 	for _, step := range []string{"ana file a", "ci file a", "bob export2 a", "bob edit a"} {
 		w.write("z", step, false)
 		if must.Get(w.engine.Get(t.Context(), state.PathManifest)).Revision != before {
-			t.Fatalf("%q rewrote the manifest", step)
+			t.Fatalf("step %q rewrote the manifest, want no write for an unchanged resource", step)
 		}
 	}
 }
@@ -277,7 +277,7 @@ func TestGetResourcesReportsWriters(t *testing.T) {
 			&iapmeshv1.GetResourcesRequest{Kind: "Route", WithWriters: true})).Writers
 		service, own := got.Services["Zone/"+name], slices.Contains(got.AppliedByCaller, "Zone/"+name)
 		if service != tc.service || own != (tc.service == "service/ci") {
-			t.Errorf("%s: applied by %q, by the caller: %t; want %q", name, service, own, tc.service)
+			t.Errorf("%s: applied by service %q (by the caller: %t), want service %q", name, service, own, tc.service)
 		}
 	}
 }
@@ -301,7 +301,7 @@ func TestPersonDoesNotAdoptOtherWritersResources(t *testing.T) {
 
 	want := []string{"Zone/own", "Zone/own-adopted", "Zone/own-export"}
 	if got := w.appliedBy(writerName("ana")); !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("resources applied by ana = %q, want %q", got, want)
 	}
 }
 
@@ -343,7 +343,7 @@ func TestOnlyDryRunComparesForAnotherService(t *testing.T) {
 
 	for _, dryRun := range []bool{true, false} {
 		if got := revertsOf(w.write("z", "bob service/ci a,b", dryRun)); (len(got) == 1) != dryRun {
-			t.Errorf("dry run %t: got %v", dryRun, got)
+			t.Errorf("dry run %t: revert findings = %v, want one only in a dry run", dryRun, got)
 		}
 	}
 }
@@ -373,7 +373,7 @@ cedar: |
 	}
 	prune := &iapmeshv1.ApplyRequest{Delete: []string{"Route/crm", "Policy/mfa"}}
 
-	t.Log("without another writer's requirement")
+	t.Log("the route is recreated without the policy that another writer added")
 	ci(apply(t, route), "")
 	w.set(mfa)
 	ci(prune, "")
@@ -381,18 +381,18 @@ cedar: |
 	byHand.DryRun, byHand.FromFiles = true, true
 	if got := must.Get(w.Apply(t.Context(), writerName("bob"), byHand)).Warnings; !strings.Contains(
 		strings.Join(got, "\n"), "without Policy/mfa, which reverts") {
-		t.Errorf("by hand, the warnings are %q", got)
+		t.Errorf("warnings of a manual apply = %q, want one about the missing Policy/mfa", got)
 	}
 	ci(apply(t, route), "without Policy/mfa, which reverts")
 
-	t.Log("with the requirement, which then belongs to the files")
+	t.Log("the route is recreated with the policy, which then belongs to the CI files")
 	w.set(mfa)
 	ci(prune, "deletes the resource again")
 	ci(apply(t, route+mfa), "")
 	ci(prune, "")
 	ci(apply(t, route), "")
 
-	t.Log("by a restore")
+	t.Log("a snapshot restore recreates the route")
 	prune.Delete = prune.Delete[:1]
 	snapshot := w.saveSnapshot()
 	ci(prune, "")
@@ -400,11 +400,11 @@ cedar: |
 	writers := &writersWorld{world: w.world}
 	w.Register(writers, control.Local{})
 	if got := writers.appliedBy("service/ci"); !slices.Contains(got, "Route/crm") {
-		t.Errorf("the Service would prune only %q", got)
+		t.Errorf("resources applied by service/ci = %q, want Route/crm among them", got)
 	}
 	ci(prune, "by a snapshot restore")
 
-	t.Log("after an administrator deleted it, and as another application")
+	t.Log("the route is recreated after an administrator deleted it, and then with another host")
 	ci(apply(t, route), "")
 	must.Get(w.Apply(t.Context(), "admin/ana", prune))
 	ci(apply(t, route), "creates the resource again")
@@ -431,7 +431,7 @@ func TestLargeUnchangedApplyConvergesWithoutGap(t *testing.T) {
 	var recorded []int
 	for !slices.Contains(recorded, len(names)) {
 		if len(recorded) == 8 {
-			t.Fatalf("the applies recorded %v of %d resources", recorded, len(names))
+			t.Fatalf("successive applies recorded %v resources, want all %d within 8 applies", recorded, len(names))
 		}
 		w.clock.advance(time.Second)
 		must.Get(w.Apply(t.Context(), "service/ci", req))
@@ -442,6 +442,6 @@ func TestLargeUnchangedApplyConvergesWithoutGap(t *testing.T) {
 		t.Error("the resources fit in one record, so the test needs more of them")
 	}
 	if got := w.appliedBy("admin/root"); !slices.Contains(got, "Zone/a") {
-		t.Errorf("the history no longer reaches the first apply: %q", got)
+		t.Errorf("resources applied by admin/root = %q, want Zone/a from the first apply still in the history", got)
 	}
 }

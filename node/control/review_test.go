@@ -32,7 +32,7 @@ func TestApplyReviewsNames(t *testing.T) {
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, route+"deny: [{groups: [okta/Eng]}]"))
 	must.Do(t, err)
 	if !strings.Contains(strings.Join(applied.Warnings, "\n"), `did you mean "okta/eng"`) {
-		t.Errorf("warnings: %q", applied.Warnings)
+		t.Errorf("warnings = %q, want one that suggests okta/eng", applied.Warnings)
 	}
 
 	_, err = w.Apply(t.Context(), "admin/ana", apply(t, strings.Replace(route, "name: r", "name: renamed", 1)))
@@ -68,24 +68,25 @@ func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 		for _, spec := range [][]byte{got.Resources[0].Spec, applied.Changes[0].Before} {
 			if strings.Contains(string(spec), "SECRET") != sees || strings.Count(string(spec), "kept") != 2 ||
 				!json.Valid(spec) {
-				t.Errorf("%s gets %s", role, spec)
+				t.Errorf("spec shown to role %s = %s, want valid JSON with the surrounding text kept, and the key visible only to an owner",
+					role, spec)
 			}
 		}
 	}
 	if got := len(log.with("admin", "action", "resource.read-private-key")); got != 2 {
-		t.Errorf("%d records of the owner's two readings", got)
+		t.Errorf("audit records of the owner's reads = %d, want 2", got)
 	}
 
 	applied, err := w.Apply(t.Context(), "admin/ana", withKey)
 	must.Do(t, err)
 	if !strings.Contains(strings.Join(applied.Warnings, "\n"), "contains a private key") {
-		t.Errorf("warnings for the unchanged route: %q", applied.Warnings)
+		t.Errorf("warnings for the unchanged route = %q, want one about the private key", applied.Warnings)
 	}
 
 	log.full.Store(true)
 	got, err := w.Resources(txn.WithRole(t.Context(), keyring.Owner), "Route", "r")
 	if err != nil || strings.Contains(string(got.Resources[0].Spec), "SECRET") {
-		t.Errorf("without room for a record, the owner gets %v, %v", got, err)
+		t.Errorf("the owner's read with a full audit log = %v, %v; want the key redacted", got, err)
 	}
 }
 
@@ -111,12 +112,13 @@ func TestApplyWarnsIfACMECoversConsole(t *testing.T) {
   console: {owners: [sso/root], hosts: [`+step.console+`]}}`)
 		for _, req.DryRun = range []bool{true, false} {
 			if got := must.Get(w.Apply(t.Context(), "admin/ana", req)).Warnings; warns(got) != step.want {
-				t.Errorf("%+v, dry run %v: %q", step, req.DryRun, got)
+				t.Errorf("step %+v, dry run %v: warnings = %q, want the console warning only if the step expects it",
+					step, req.DryRun, got)
 			}
 		}
 
 		if findings, _ := w.Review(t.Context(), w.view()); warns(findings) {
-			t.Errorf("%+v would make doctor fail", step)
+			t.Errorf("step %+v: Review returns the console warning, which would make doctor fail", step)
 		}
 	}
 }

@@ -48,19 +48,19 @@ func TestRevocationsOfUsersAndSessions(t *testing.T) {
 	ring := func() *keyring.Snapshot { return w.view().Keyring }
 	if ring().Revoked("s", "okta/ana", before) == nil || ring().Revoked("s", "okta/ana", at) != nil ||
 		ring().Blocked("okta/ana") != nil {
-		t.Error("sessions from before are refused, later ones are not")
+		t.Error("after revoking the user, want earlier sessions revoked, later sessions valid and no block")
 	}
 
 	again, err := w.revoke(user, "okta/ana", true)
 	must.Do(t, err)
 	if !after(again, at) || ring().Blocked("okta/ana") == nil {
-		t.Error("block")
+		t.Error("after a revocation with block, want a newer revision and the user blocked")
 	}
 
 	_, err = w.revoke(user, "okta/ana", false)
 	must.Do(t, err)
 	if r := ring().Blocked("okta/ana"); r == nil || !r.ExpiresAt.IsZero() {
-		t.Errorf("a later word without block lifted it: %+v", r)
+		t.Errorf("block after a later revocation without block = %+v, want it still permanent", r)
 	}
 
 	_, err = w.revoke(session, "sid-1", false)
@@ -68,24 +68,24 @@ func TestRevocationsOfUsersAndSessions(t *testing.T) {
 	w.clock.advance(keyring.MaxSession + 2*keyring.Skew)
 	w.eventually("pruning", func() bool { return ring().Revocations[keyring.RevokeSession]["sid-1"] == nil })
 	if ring().Blocked("okta/ana") == nil {
-		t.Error("a block was pruned")
+		t.Error("the block was pruned along with the session revocation, want it kept")
 	}
 
 	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/ana")))
 	if ring().Blocked("okta/ana") != nil || ring().Revoked("s", "okta/ana", w.view().Revision) != nil {
-		t.Error("it still stands after it was lifted")
+		t.Error("the user is still blocked or revoked after Lift")
 	}
 	if ring().Revoked("s", "okta/ana", before) == nil {
-		t.Error("the lift has revived an older session")
+		t.Error("a session from before the revocation is valid after Lift, want it still revoked")
 	}
 	_, err = w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/ana")
 	wantKind(t, "lift again", err, fault.NotFound, "nothing to lift")
 
 	if n := len(w.auditLog.with(audit.KindRevocation, "value", "okta/ana")); n != 3 {
-		t.Errorf("%d records of it", n)
+		t.Errorf("revocation audit records for the user = %d, want 3", n)
 	}
 	if len(w.auditLog.with(audit.KindAdmin, "action", "revocation.lift")) != 1 {
-		t.Error("the lift is not recorded")
+		t.Error("the audit log does not have exactly one revocation.lift record")
 	}
 }
 
@@ -110,7 +110,7 @@ func TestRevokeRefuses(t *testing.T) {
 		_, err := w.revoke(tc.target, tc.value, tc.block)
 		wantKind(t, what, err, tc.kind, "")
 		if w.view().Revision != before {
-			t.Errorf("%s: something was written", what)
+			t.Errorf("%s: the rejected revocation advanced the revision, want no write", what)
 		}
 	}
 }
@@ -125,7 +125,7 @@ func TestRevokingANodeAndASigningKey(t *testing.T) {
 	must.Do(t, err)
 	if n := w.node(j); n.State != keyring.NodeRevoked || n.Reason != "test" ||
 		w.view().Keyring.ActiveSessionKey(j.id()) != nil {
-		t.Errorf("node: %+v", n)
+		t.Errorf("node after the revocation = %+v, want revoked with reason \"test\" and no active session key", n)
 	}
 
 	_, err = w.Provision.Join(t.Context(), j.attempt())
@@ -138,14 +138,14 @@ func TestRevokingANodeAndASigningKey(t *testing.T) {
 	_, err = w.revoke(signing, kid, false)
 	must.Do(t, err)
 	if k := w.view().Keyring.SigningKeys[kid]; k.State != keyring.SigningRevoked {
-		t.Errorf("signing key: %s", k.State)
+		t.Errorf("state of the signing key = %s, want revoked", k.State)
 	}
 
 	next := newKey(t) // the node sees that it has no active key, and announces a new one
 	must.Do(t, second(w.Secrets.AnnounceSigningKey(t.Context(), kept.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, kept.id())})))
 	if k := w.view().Keyring.ActiveSessionKey(kept.id()); k == nil || k.KID == kid {
-		t.Errorf("the next key does not sign at once: %+v", k)
+		t.Errorf("active session key = %+v, want the newly announced key to be active immediately", k)
 	}
 
 	_, err = w.Secrets.AnnounceSigningKey(t.Context(), kept.id(),
@@ -163,10 +163,10 @@ func TestEmptyReports(t *testing.T) {
 
 	must.Do(t, second(w.Status(t.Context())))
 	if r := w.Rollout(w.view().Revision); r.Complete {
-		t.Errorf("receipt: %+v", r)
+		t.Errorf("rollout = %+v, want it incomplete", r)
 	}
 	if n, err := w.view().Keyring.FindNode("founder"); err != nil || n.ID != w.firstNode.id() {
-		t.Errorf("%v, %v", n, err)
+		t.Errorf("FindNode(founder) = %v, %v; want the first node", n, err)
 	}
 }
 
@@ -178,6 +178,6 @@ func TestRevokedSessionCannotBeLifted(t *testing.T) {
 	_, err := w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSession, "stolen")
 	wantKind(t, "lift", err, fault.Invalid, "cannot be deleted")
 	if w.view().Keyring.Revoked("stolen", "okta/ana", before) == nil {
-		t.Error("the session works again")
+		t.Error("the revoked session is valid after the rejected Lift, want it still revoked")
 	}
 }

@@ -24,7 +24,7 @@ func TestEachCallHasARole(t *testing.T) {
 	for service, info := range s.GetServiceInfo() {
 		for _, method := range info.Methods {
 			if name := "/" + service + "/" + method.Name; control.RoleOf(name) == "" {
-				t.Errorf("%s: rpctable has no role for it, so it needs an owner: give it one", name)
+				t.Errorf("%s has no role in rpctable, so only owners can call it; assign a role", name)
 			}
 		}
 	}
@@ -72,13 +72,13 @@ func TestARoleMustBeEnoughForACall(t *testing.T) {
 
 			if role.Includes(tc.least) {
 				if err != nil || done != "admin/bob" {
-					t.Errorf("%s as %s: %v", name, role, err)
+					t.Errorf("%s as %s: got error %v, want the handler to run as admin/bob", name, role, err)
 				}
 				continue
 			}
 			wantKind(t, name+" as "+string(role), err, fault.Denied, "requires the role "+string(tc.least))
 			if done != "" {
-				t.Errorf("%s as %s: was done", name, role)
+				t.Errorf("%s as %s: the handler ran, want the call rejected", name, role)
 			}
 		}
 	}

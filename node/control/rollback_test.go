@@ -49,7 +49,7 @@ func wantLostRollback(t *testing.T, all []*iapmeshv1.Finding, release, object st
 
 	if len(got) != 1 || !strings.Contains(got[0].Text, "release "+release+" or") ||
 		!slices.Equal(got[0].Objects, []string{object}) {
-		t.Errorf("want the release %q and %s, got %v", release, object, got)
+		t.Errorf("rollback findings = %v, want one that names release %q and %s", got, release, object)
 	}
 }
 

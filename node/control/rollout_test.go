@@ -46,13 +46,13 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 	committed := w.clock.now()
 	reporting, everywhere := w.watch(at, false), w.watch(at, true)
 	if r := w.Rollout(at); r.Complete || r.InForce != 0 || len(r.Behind) != 3 {
-		t.Errorf("before anybody reports: %+v", r)
+		t.Errorf("rollout before any report = %+v, want incomplete with 3 nodes behind", r)
 	}
 	// A revision from lost commits has a higher index but an earlier term, and must not count.
 	w.says(live, revision.Revision{Epoch: at.Epoch, Term: at.Term - 1, Index: at.Index + 100})
 	w.says(w.firstNode, at)
 	if r := w.Rollout(at); r.Complete || r.InForce != 1 {
-		t.Errorf("with a state of lost commits: %+v", r)
+		t.Errorf("rollout with one node at a lost revision = %+v, want incomplete and in force on 1 node", r)
 	}
 
 	w.says(live, at)
@@ -60,15 +60,15 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 
 	r := w.Rollout(at)
 	if !r.Complete || r.AllNodes || r.InForce != 2 || len(r.Behind) != 1 {
-		t.Fatalf("with a silent node: %+v", r)
+		t.Fatalf("rollout with a silent node = %+v, want complete but not on all nodes, in force on 2 and 1 behind", r)
 	}
 	if n := r.Behind[0]; n.Name != "silent" || n.Awaited || !n.Since.AsTime().Equal(committed) ||
 		!n.LastContact.AsTime().Before(committed) {
-		t.Errorf("the silent node: %+v", n)
+		t.Errorf("node that is behind = %+v, want the silent node, not awaited, and behind since the commit", n)
 	}
 	select {
 	case err := <-everywhere:
-		t.Fatalf("said to be in force everywhere before the silent node has it: %v", err)
+		t.Fatalf("the watch for all nodes returned %v before the silent node had the change", err)
 	default:
 	}
 
@@ -76,9 +76,9 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 	w.says(silent, w.view().Revision)
 	must.Do(t, <-everywhere)
 	records := func() []*audit.Record { return w.auditLog.with(audit.KindRevocation, "of", "revoke.user") }
-	w.eventually("its record", func() bool { return len(records()) == 1 })
+	w.eventually("the audit log records that the change is in force", func() bool { return len(records()) == 1 })
 	if d := records()[0].Detail; d["revision"] != at.String() || d["after"] != "1h0m0s" || d["nodes"] != "3" {
-		t.Errorf("record: %v", d)
+		t.Errorf("audit record details = %v, want the change's revision, after=1h0m0s and nodes=3", d)
 	}
 
 	err = <-w.watch(revision.Revision{Epoch: at.Epoch, Index: at.Index + 1000}, false)
@@ -99,14 +99,14 @@ func TestStatusCountsTheChangesThatANodeLacks(t *testing.T) {
 	}
 
 	if n := behind(); n != 0 {
-		t.Errorf("%d behind, want none", n)
+		t.Errorf("the up-to-date node is %d changes behind, want 0", n)
 	}
 
 	for _, id := range []string{"sid-1", "sid-2", "sid-3"} {
 		must.Do(t, second(w.revoke(session, id, false)))
 	}
 	if n := behind(); n != 3 {
-		t.Errorf("%d behind, want the 3 changes", n)
+		t.Errorf("the node is %d changes behind, want 3", n)
 	}
 }
 
@@ -139,7 +139,7 @@ func TestANewLeaderGoesOnWithTheComparison(t *testing.T) {
 	defer w.lead(w.Controller)()
 	w.says(w.firstNode, at)
 	if r := w.Rollout(at); r.Complete {
-		t.Errorf("a leader that has just begun to listen says that it is in force: %+v", r)
+		t.Errorf("rollout on a new leader before the proxy has reported = %+v, want it incomplete", r)
 	}
 	done := w.watch(at, true)
 	w.says(px, at)
@@ -166,23 +166,23 @@ func TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes(t *testing.T) {
 	state := func() keyring.AuthorityState { return w.view().Keyring.Authorities[serial].State }
 	for passed := time.Duration(0); passed < keyring.FollowWithin; passed += 10 * time.Second {
 		if s := state(); s != keyring.AuthorityPrepared {
-			t.Fatalf("after %v the authority is %s, though a node that reports does not know it", passed, s)
+			t.Fatalf("after %v the new CA is %s, want prepared while a live node does not have it", passed, s)
 		}
 		w.clock.advance(10 * time.Second)
 		w.allNodesReport(stuck)
 		w.says(stuck, old.Revision)
 	}
-	w.eventually("the next authority issues", func() bool { return state() == keyring.AuthorityActive })
+	w.eventually("the new CA is active", func() bool { return state() == keyring.AuthorityActive })
 
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	if !slices.ContainsFunc(status.Warnings, func(a *iapmeshv1.Warning) bool {
 		return a.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_BEHIND && a.Subject == stuck.id()
 	}) {
-		t.Errorf("status does not name the node: %+v", status.Warnings)
+		t.Errorf("status warnings = %+v, want a node-behind warning for the stuck node", status.Warnings)
 	}
 	if n, err := testutil.GatherAndCount(registry, "iapmesh_nodes_stuck"); n != 1 || err != nil {
-		t.Errorf("no metric: %v", err)
+		t.Errorf("iapmesh_nodes_stuck has %v series (error %v), want 1", n, err)
 	}
 }
 
@@ -200,15 +200,15 @@ func TestForceWaitsForNoNode(t *testing.T) {
 	w.says(w.firstNode, w.view().Revision)
 	w.settled()
 	if s := w.view().Keyring.Authorities[serial].State; s != keyring.AuthorityPrepared {
-		t.Fatalf("the authority is %s", s)
+		t.Fatalf("state of the new CA while a node is behind = %s, want prepared", s)
 	}
 
 	forced, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", true)
 	must.Do(t, err)
 	if forced != serial {
-		t.Errorf("forced %s, want the rotation under way, %s", forced, serial)
+		t.Errorf("the forced rotation returned CA %s, want the already prepared CA %s", forced, serial)
 	}
-	w.eventually("the next authority issues", func() bool {
+	w.eventually("the new CA is active", func() bool {
 		return w.view().Keyring.Authorities[serial].State == keyring.AuthorityActive
 	})
 }

@@ -69,7 +69,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	id := secret.ID()
 	if k := w.key(id); k.Rotator != w.firstNode.id() || k.RotateEvery != 7*24*time.Hour ||
 		k.RotateGrace != 24*time.Hour {
-		t.Fatalf("issued: %+v", k)
+		t.Fatalf("issued key = %+v, want the first node as rotator, a weekly rotation and a 24h grace period", k)
 	}
 
 	other := w.joined(w.boot, "other", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
@@ -82,10 +82,10 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	next, err := w.propose(w.firstNode, id)
 	must.Do(t, err)
 	if k := w.key(next.ID()); !k.Proposed() || k.CreatedBy != "node/"+w.firstNode.id() {
-		t.Fatalf("proposal: %+v", k)
+		t.Fatalf("successor = %+v, want it proposed and created by the rotator", k)
 	}
 	if k := w.key(id); k.State != keyring.KeyActive || k.Successor != "" {
-		t.Errorf("the predecessor changed: %+v", k)
+		t.Errorf("predecessor after the proposal = %+v, want it still active and without a successor", k)
 	}
 
 	early := newJoiner(t, next, "early", "eu-west")
@@ -100,7 +100,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 		})
 	wantKind(t, "the same, relayed", err, fault.Unavailable, "becomes active in a moment")
 	if len(answer.md.Get(peer.DecidedTrailer)) == 0 {
-		t.Error("the answer does not say that it is the leader's own: it would be asked again and again")
+		t.Error("the response lacks the trailer that marks it as the leader's decision, so the caller would retry indefinitely")
 	}
 
 	w.joined(secret, "by-predecessor", "eu-west")
@@ -111,7 +111,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: id, SuccessorPublicKey: next.PublicKey()})))
 	if again := [2]store.Revision{w.written(state.KeyPath(id)),
 		w.written(state.KeyPath(next.ID()))}; again != written {
-		t.Error("the same proposal again wrote something")
+		t.Error("repeating the proposal rewrote a key record, want no write")
 	}
 
 	must.Do(t, w.complete(w.firstNode, id, next.ID()))
@@ -119,15 +119,16 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	before, after := w.key(id), w.key(next.ID())
 	if before.State != keyring.KeyRetiring || before.Successor != after.ID || before.RotateRequested ||
 		after.State != keyring.KeyActive || after.Rotator != w.firstNode.id() {
-		t.Errorf("completed: %+v then %+v", before, after)
+		t.Errorf("after completion: old key %+v, new key %+v; want the old key retiring and the new key active with the same rotator",
+			before, after)
 	}
 	if _, err := w.Provision.Join(t.Context(), early.attempt()); err != nil {
-		t.Errorf("the early joiner comes again: %v", err)
+		t.Errorf("Join with the successor after completion failed: %v", err)
 	}
 
 	for action, want := range map[string]int{"key.rotate-request": 1, "key.propose": 1, "key.rotate": 1} {
 		if got := w.auditLog.with(audit.KindRotation, "action", action); len(got) != want {
-			t.Errorf("%d records of %s, want %d", len(got), action, want)
+			t.Errorf("got %d audit records with action %s, want %d", len(got), action, want)
 		}
 	}
 }
@@ -158,17 +159,17 @@ func TestAProposalThatNobodyCanCompleteIsRevoked(t *testing.T) {
 			next, err := w.propose(w.firstNode, id)
 			must.Do(t, err)
 			if found, err := w.view().Keyring.FindKey("edge"); err != nil || found.ID != id {
-				t.Errorf("while it is proposed, the name means %v (%v)", found, err)
+				t.Errorf("FindKey(edge) during the proposal = %v, %v; want the current key", found, err)
 			}
 
 			must.Do(t, end(w, id))
 			if err := w.complete(w.firstNode, id, next.ID()); err == nil {
-				t.Error("it was completed all the same")
+				t.Error("CompleteRotation succeeded, want an error")
 			}
 
-			w.eventually("end of the proposal", func() bool { return w.key(next.ID()).State == keyring.KeyRevoked })
+			w.eventually("the proposed key is revoked", func() bool { return w.key(next.ID()).State == keyring.KeyRevoked })
 			if k := w.key(next.ID()); k.Reason == "" {
-				t.Error("it was revoked without a reason")
+				t.Error("the revoked proposal has no reason, want one")
 			}
 			_, err = w.Provision.Join(t.Context(), newJoiner(t, next, "late", "eu-west").attempt())
 			wantKind(t, "join by it", err, fault.Denied, "revoked")
@@ -187,7 +188,7 @@ func TestAnotherProposalReplacesTheFirst(t *testing.T) {
 	next, err := w.propose(w.firstNode, id)
 	must.Do(t, err)
 	if k := w.key(lost.ID()); k.State != keyring.KeyRevoked || k.Reason != "replaced by proposal "+next.ID() {
-		t.Errorf("the first: %s, %q", k.State, k.Reason)
+		t.Errorf("first proposal: state %s, reason %q; want it revoked as replaced by the second", k.State, k.Reason)
 	}
 	wantKind(t, "complete the first", w.complete(w.firstNode, id, lost.ID()), fault.Conflict, "revoked")
 	must.Do(t, w.complete(w.firstNode, id, next.ID()))
@@ -230,7 +231,7 @@ func TestSchedulesThatAreRefused(t *testing.T) {
 		&iapmeshv1.RequestKeyRotationRequest{Key: id})
 	wantKind(t, "ask without a schedule", err, fault.Conflict, "no schedule")
 	if k := w.key(id); k.Scheduled() || k.RotateRequested {
-		t.Errorf("it has a schedule all the same: %+v", k)
+		t.Errorf("key after the rejected requests = %+v, want no schedule and no requested rotation", k)
 	}
 
 	_, _, err = w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{
@@ -239,6 +240,6 @@ func TestSchedulesThatAreRefused(t *testing.T) {
 	})
 	wantKind(t, "issue with an unknown rotator", err, fault.NotFound, "no node")
 	if got := provision.Keys(w.view()); len(got) != 2 {
-		t.Errorf("%d keys: a refused one was issued", len(got))
+		t.Errorf("keys after the rejected IssueKey = %d, want 2", len(got))
 	}
 }

@@ -19,7 +19,7 @@ func (w *world) wantWarning(when string, kind iapmeshv1.WarningKind, want string
 	got := slices.DeleteFunc(w.Warnings(w.t.Context(), w.view()),
 		func(a *iapmeshv1.Warning) bool { return a.Kind != kind })
 	if len(got) != min(len(want), 1) || want != "" && !strings.Contains(got[0].Text, want) {
-		w.t.Errorf("%s: %v, want %q", when, got, want)
+		w.t.Errorf("%s: warnings = %v, want %q", when, got, want)
 	}
 }
 

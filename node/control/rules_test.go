@@ -35,12 +35,13 @@ func TestStatusWarnsOfStoredRulesUntilTheyAreGone(t *testing.T) {
 	got := w.ruleWarnings()
 	if len(got) != 21 || !strings.HasPrefix(got[0], "Policy/early: p00 reads context.tool") ||
 		!strings.Contains(got[20], "omits 2 more warnings") {
-		t.Errorf("with 22 policies for tools, and no route that has any: %q", got)
+		t.Errorf("warnings for 22 tool policies without an MCP route = %q, want 20 warnings and a note that 2 are omitted",
+			got)
 	}
 
 	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Policy", Name: "early"})))
 	if got := w.ruleWarnings(); len(got) > 0 {
-		t.Errorf("without them: %q", got)
+		t.Errorf("warnings after deleting the policy = %q, want none", got)
 	}
 }
 
@@ -57,12 +58,12 @@ func TestApplyRefusesADenyThatCannotMatchAndWarnsOfAStoredOne(t *testing.T) {
 	expired, err := applyRoute(`deny: [{until: "2001-01-01T00:00Z"}]`)
 	must.Do(t, err)
 	if !strings.Contains(fmt.Sprint(expired.Warnings), "this time has passed") {
-		t.Errorf("an expired rule: %q", expired.Warnings)
+		t.Errorf("warnings for an expired rule = %q, want \"this time has passed\"", expired.Warnings)
 	}
 
 	must.Do(t, second(applyRoute(deny)))
 	if got := w.ruleWarnings(); len(got) > 0 {
-		t.Errorf("while it can match: %q", got)
+		t.Errorf("warnings while the deny rule can match = %q, want none", got)
 	}
 
 	applied, err := applyRoute("path: /prom, " + deny)
@@ -70,7 +71,8 @@ func TestApplyRefusesADenyThatCannotMatchAndWarnsOfAStoredOne(t *testing.T) {
 	const want = `Route/r: deny[0]: path "/admin/" matches no request`
 	for what, got := range map[string][]string{"apply": applied.Warnings, "status": w.ruleWarnings()} {
 		if len(got) != 1 || !strings.HasPrefix(got[0], want) {
-			t.Errorf("%s, after the route has moved: %q", what, got)
+			t.Errorf("%s warnings after the route's path changed = %q, want one that says the deny rule matches no request",
+				what, got)
 		}
 	}
 }

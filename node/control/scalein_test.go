@@ -35,7 +35,7 @@ func TestCleanShutdownsDoNotPauseLeaveAfterUnderNextLeader(t *testing.T) {
 	w.reportFor(leaveAfter+10*time.Second, withKilled...)
 	w.leaveByRule(withKilled...)
 	if got := w.unconfirmed(w.view().Revision); !slices.Equal(got, []string{"a-04"}) {
-		t.Errorf("%v are unconfirmed, want only the killed proxy", got)
+		t.Errorf("unconfirmed nodes = %v, want only the killed proxy a-04", got)
 	}
 }
 
@@ -50,12 +50,13 @@ func TestWaitSkipsProxyThatShutDownUntilItReportsAgain(t *testing.T) {
 	must.Do(t, err)
 	w.allNodesReport(nodes[0])
 	if r := w.Rollout(at); !r.AllNodes || r.InForce != 2 || len(r.Unconfirmed) != 1 || r.Unconfirmed[0].Problem != "shut down" {
-		t.Errorf("after the shutdown: %v", r)
+		t.Errorf("rollout after the shutdown = %v, want in force on 2 nodes, with the stopped proxy unconfirmed as \"shut down\"",
+			r)
 	}
 
 	w.says(nodes[0], before)
 	if r := w.Rollout(at); r.AllNodes || len(r.Behind) != 1 || len(r.Unconfirmed) != 0 {
-		t.Errorf("after the restart: %v", r)
+		t.Errorf("rollout after the restart = %v, want the proxy behind and no longer unconfirmed", r)
 	}
 }
 
@@ -70,13 +71,13 @@ func TestRegionScaledToZeroLeavesButStaysUnconfirmed(t *testing.T) {
 	must.Do(t, err)
 	down := slices.DeleteFunc(status.Warnings, func(w *iapmeshv1.Warning) bool { return !strings.Contains(w.Text, "is down") })
 	if len(down) != 1 || !strings.Contains(down[0].Text, "all its proxies shut down") {
-		t.Errorf("warnings: %v", down)
+		t.Errorf("node-down warnings = %v, want one that says all proxies of the region shut down", down)
 	}
 
 	w.reportFor(time.Minute, nodes...)
 	w.leaveByRule(nodes...)
 	if got := w.Rollout(w.view().Revision).Unconfirmed; len(got) != 2 || got[0].Problem != "shut down" {
-		t.Errorf("they may have restarted behind a partition, but unconfirmed are %v", got)
+		t.Errorf("unconfirmed nodes = %v, want both proxies, because they may have restarted behind a partition", got)
 	}
 }
 

@@ -87,19 +87,19 @@ func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
 	w := newCrowd(t, 300, 2)
 	all, _ := w.Rounds()(t.Context(), true)
 	if ran := w.round(false); len(ran) > 0 {
-		t.Errorf("without a reason it runs %q", ran)
+		t.Errorf("a round without a tick or a change ran %q, want no tasks", ran)
 	}
 
 	var turns []string
 	for range 3 {
 		ran := w.round(true)
 		if turns = append(turns, ran...); len(ran) > 2*len(all)/3 {
-			t.Errorf("an idle tick runs %q", ran)
+			t.Errorf("an idle tick ran %q, want at most two thirds of all tasks", ran)
 		}
 	}
 	for _, name := range all {
 		if !slices.Contains(turns, name) {
-			t.Errorf("%q has had no turn", name)
+			t.Errorf("task %q did not run in three ticks", name)
 		}
 	}
 
@@ -107,12 +107,12 @@ func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
 	for range 3 { // repeat, so that the result does not depend on which tasks are due
 		w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "s", At: w.clock.now()}))
 		if ran := w.round(false); slices.Contains(ran, "update recipient groups") {
-			t.Errorf("a commit without nodes runs %q", ran)
+			t.Errorf("a commit that changes no node ran %q, want no update of the recipient groups", ran)
 		}
 		w.round(true)
 		w.allNodesReport()
 		if ran := w.round(true); !slices.Contains(ran, "record what is in force everywhere") {
-			t.Errorf("acknowledgements run only %q", ran)
+			t.Errorf("the round after the nodes' reports ran %q, want it to record what is in force", ran)
 		}
 	}
 
@@ -121,10 +121,10 @@ func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
 	must.Do(t, err)
 	w.write(state.PutNode(&revoked))
 	if w.round(false); w.view().Keyring.Groups[keyring.GroupProxies].Version == version {
-		t.Error("the keys that a revoked node has wait for a tick")
+		t.Error("the proxies' group key was not rotated after the revocation, want a rotation without waiting for a tick")
 	}
 	if w.view().Keyring.ActiveSessionKey(px.id()) != nil {
-		t.Error("the session key of a revoked node waits for a tick")
+		t.Error("the revoked node's session key is still active, want it revoked without waiting for a tick")
 	}
 }
 
@@ -140,7 +140,7 @@ func TestTimeAloneMakesATaskOfALargeMeshRun(t *testing.T) {
 		w.round(true)
 	}
 	if w.view().Keyring.Revocations[keyring.RevokeSession]["s-1"] != nil {
-		t.Error("the revocation is still there")
+		t.Error("the expired revocation is still stored, want it pruned")
 	}
 }
 
@@ -153,7 +153,7 @@ func BenchmarkRoundWithNothingDue(b *testing.B) {
 			before := w.view().Revision
 			loopWithCPUTime(b, func() { w.round(true) })
 			if w.view().Revision != before {
-				b.Error("something was due")
+				b.Error("the leader made a commit, want an idle mesh")
 			}
 		})
 	}

@@ -41,7 +41,7 @@ func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
 	must.Do(t, w.complete(w.firstNode, secret.ID(), next.ID()))
 	for _, id := range []string{secret.ID(), next.ID()} {
 		if k := w.key(id); k.Service != "ci-shop" || k.Name != "ci-shop" || k.CheckService(w.clock.now()) != nil {
-			t.Errorf("after the rotation: %+v", k)
+			t.Errorf("key after the rotation = %+v, want a valid key of service ci-shop", k)
 		}
 	}
 
@@ -76,12 +76,12 @@ func TestTheStatusWarnsBeforeAServicesKeyExpires(t *testing.T) {
 	w.clock.advance(82 * 24 * time.Hour)
 	issue("short", 24*time.Hour) // a short-lived key is meant to expire, and raises no warning
 	if got := warnings(); got != "" {
-		t.Errorf("too early: %s", got)
+		t.Errorf("warnings 8 days before the expiry = %q, want none", got)
 	}
 
 	w.clock.advance(25 * time.Hour)
 	if got := warnings(); !strings.Contains(got, "After that, calls from service ci-shop will be refused") ||
 		!strings.HasSuffix(got, "iapmesh key rotate long") || strings.Contains(got, "\n") {
-		t.Errorf("%q", got)
+		t.Errorf("warnings 7 days before the expiry = %q, want a single one that suggests \"iapmesh key rotate long\"", got)
 	}
 }

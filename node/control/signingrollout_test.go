@@ -32,8 +32,8 @@ func TestHugeListOfSigningKeysBecomesASummary(t *testing.T) {
 	for count, summarized := range map[int]bool{100: false, 70_000: true} {
 		got := w.OfSigningKeys(slices.Repeat(keys, count), false)[0].Rollout
 		if (got.MoreBehind > 0) != summarized || len(got.Behind)+int(got.MoreBehind) != behind {
-			t.Errorf("%d keys: %d nodes are named and %d counted, of %d", count, len(got.Behind), got.MoreBehind,
-				behind)
+			t.Errorf("%d keys: %d nodes are listed and %d omitted, want %d in total, and omissions only for the huge list",
+				count, len(got.Behind), got.MoreBehind, behind)
 		}
 	}
 }

@@ -64,7 +64,7 @@ func TestApplyWarnsOfProviderBehindItsOwnSignIn(t *testing.T) {
 
 		warns := strings.Contains(strings.Join(applied.Warnings, "\n"), "sso behind its own sign-in")
 		if warns != step.warns {
-			t.Errorf("%s: warnings: %q", step.name, applied.Warnings)
+			t.Errorf("%s: warnings = %q, want the sign-in loop warning: %v", step.name, applied.Warnings, step.warns)
 		}
 	}
 }

@@ -29,25 +29,26 @@ func TestSilentNodesAreMarkedTogether(t *testing.T) {
 	w.reportFor(keyring.SilentAfter-6*time.Second, first, next)
 	w.settled()
 	if w.node(first).Silent || w.node(next).Silent {
-		t.Fatal("a node is marked before its time")
+		t.Fatal("a node is marked silent before SilentAfter has passed")
 	}
 
 	w.reportFor(time.Second, first, next)
-	w.eventually("the hints", func() bool { return w.node(first).Silent && w.node(next).Silent })
+	w.eventually("both nodes are marked silent", func() bool { return w.node(first).Silent && w.node(next).Silent })
 	if w.written(state.NodePath(first.id())) != w.written(state.NodePath(next.id())) || w.node(runs).Silent {
-		t.Errorf("want one commit, without the node that reports: %+v", w.node(runs))
+		t.Errorf("want both silent nodes marked in one commit, and the reporting node not marked; the reporting node is %+v",
+			w.node(runs))
 	}
 
 	stop()
 	w.configure(func(*control.Config) {})
 	w.start()
 	w.allNodesReport(first, runs)
-	w.eventually("the end of a hint", func() bool { return !w.node(next).Silent })
+	w.eventually("the node that reports again is no longer marked silent", func() bool { return !w.node(next).Silent })
 	w.settled()
 	if !w.node(first).Silent || w.node(runs).Silent {
-		t.Error("a new leader has changed the hint of a node that it has not heard")
+		t.Error("the new leader changed the silent flag of a node that has not reported to it")
 	}
 	if used := w.view().FeaturesInUse(); !slices.Equal(used, features) {
-		t.Errorf("features are switched on: %v", used)
+		t.Errorf("features in use = %v, want %v", used, features)
 	}
 }

@@ -26,9 +26,9 @@ func TestAnAudienceOfThousandsFitsACommit(t *testing.T) {
 	a, _, err := seal.NewRecipientGroup(keyring.GroupGossip, members, (&clock{}).now())
 	must.Do(t, err)
 	size := len(state.PutRecipientGroup(&a).Value)
-	t.Logf("%d bytes a member", size/nodes)
+	t.Logf("%d bytes per member", size/nodes)
 	// A proxy's join rewrites three groups: gossip, proxies, and the group of its region and selector.
 	if limit := store.MaxBytes - 64<<10; 3*size > limit {
-		t.Errorf("%d nodes, all proxies of one region: %d bytes in one commit, at most %d", nodes, 3*size, limit)
+		t.Errorf("with %d proxies in one region, a join commits %d bytes, want at most %d", nodes, 3*size, limit)
 	}
 }

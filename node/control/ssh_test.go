@@ -144,7 +144,8 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 	w.settled()
 
 	if _, err := sshKeysOf(eu).HostKey(w.view()); err == nil || len(w.view().FeaturesInUse()) > 0 {
-		t.Fatalf("without a route: a host key (%v), or the features %v", err, w.view().FeaturesInUse())
+		t.Fatalf("without an SSH route: HostKey error = %v, features in use = %v; want an error and no features",
+			err, w.view().FeaturesInUse())
 	}
 
 	wantKind(t, "rotate", second(w.ssh.RotateSSHCA(t.Context(), &iapmeshv1.RotateSSHCARequest{})),
@@ -161,7 +162,7 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 	selects("other")
 	first := w.withRoutes().ca("build")
 	if len(first.Keys) != 2 || !strings.Contains(strings.Join(first.Warnings, ""), "us-east has no proxy") {
-		t.Errorf("the first file: %v", first)
+		t.Errorf("GetSSHCA before any proxy = %v, want two keys and a warning that us-east has no proxy", first)
 	}
 
 	wantKind(t, "another region signs", second(sshKeysOf(eu).CA(w.view(), w.route("build"))),
@@ -171,12 +172,13 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 	must.Do(t, second(w.Provision.Join(t.Context(), only.attempt())))
 	for _, j := range []*joiner{us, only} {
 		if key := w.signer(j); !strings.Contains(first.TrustedUserCaKeys, key) || strings.Contains(w.file("home"), key) {
-			t.Errorf("%s signs with %s, and the files are %q and %q", j.body.Name, key, first.TrustedUserCaKeys,
-				w.file("home"))
+			t.Errorf("%s signs with %s, want that key in the file for build (%q) and not in the file for home (%q)",
+				j.body.Name, key, first.TrustedUserCaKeys, w.file("home"))
 		}
 	}
 	if w.file("build") != first.TrustedUserCaKeys || w.signer(us) == w.signer(only) || w.sshWarnings() != "" {
-		t.Errorf("after the joins: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
+		t.Errorf("after the joins: CA file = %q, warnings = %q; want the file unchanged, no warnings, and a separate CA per selector",
+			w.file("build"), w.sshWarnings())
 	}
 
 	// The host key must also be readable without the proxies' group, which a private proxy does not receive.
@@ -185,20 +187,21 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 	own.Groups = map[string]*keyring.RecipientGroup{group: own.Groups[group]}
 	for j, v := range map[*joiner]*state.View{eu: w.view(), only: {Keyring: &keyring.Snapshot{Contents: own}}} {
 		if key, err := sshKeysOf(j).HostKey(v); err != nil || sshca.Line(key.PublicKey()) != first.HostKey {
-			t.Errorf("%s has another host key: %v", j.body.Name, err)
+			t.Errorf("%s does not have the mesh's host key (error %v)", j.body.Name, err)
 		}
 	}
 
 	w.pass(time.Hour)
 	selects("b*")
 	if len(w.ca("build").Keys) != 3 || !strings.Contains(w.sshWarnings(), "servers behind build need") {
-		t.Errorf("with a new selector: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
+		t.Errorf("after adding a selector: CA file = %q, warnings = %q; want three keys and a warning to update the servers",
+			w.file("build"), w.sshWarnings())
 	}
 
 	must.Do(t, w.applyRoute("any", ""))
 	if all := w.ca("any"); !strings.Contains(all.TrustedUserCaKeys, w.file("home")) ||
 		!strings.Contains(all.TrustedUserCaKeys, w.signer(us)) || len(all.Warnings) != 1 {
-		t.Errorf("without a region: %v", all)
+		t.Errorf("GetSSHCA for a route without a region = %v, want the CAs of both regions and one warning", all)
 	}
 
 	// A private proxy serves only the upstreams that name its region, whatever its selector covers.
@@ -213,7 +216,8 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 	press := w.file("press")
 	if ca, err := sshKeysOf(plant).CA(w.view(), w.route("press")); err != nil ||
 		!strings.Contains(press, sshca.Line(ca.PublicKey())) || w.file("any") != trusted {
-		t.Errorf("with a private region: %v, the files %q and %q", err, press, w.file("any"))
+		t.Errorf("route in a private region: error %v, its CA file %q, file of the route without a region %q; want the private proxy's CA only in the first",
+			err, press, w.file("any"))
 	}
 }
 
@@ -227,54 +231,57 @@ func TestSSHCARotation(t *testing.T) {
 		&iapmeshv1.RotateSigningKeysRequest{Force: true})))
 	w.pass(48 * time.Hour)
 	if w.settled(); w.file("build") != before.TrustedUserCaKeys {
-		t.Fatal("the CA was rotated with the other keys")
+		t.Fatal("RotateSigningKeys changed the SSH CA, want it unchanged")
 	}
 
 	next := w.rotateCA("us-east", false)
 	if again := w.rotateCA("us-east", false); again.Keys[0].Kid != next.Keys[0].Kid ||
 		!slices.Equal(next.Routes, []string{"build"}) || len(w.ca("build").Keys) != 2 {
-		t.Fatalf("rotate: %v, and again: %v", next, again)
+		t.Fatalf("RotateSSHCA = %v, and repeated = %v; want the same next CA both times, for route build only", next, again)
 	}
 
 	both := w.file("build")
 	must.Do(t, second(w.Provision.Leave(t.Context(), leaving.id())))
 	w.pass(keyring.SSHOverlap - time.Minute)
 	if w.settled(); w.signer(us) != old || w.file("build") != both || !strings.Contains(w.sshWarnings(), "starts signing at") {
-		t.Fatalf("within the day: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
+		t.Fatalf("during the overlap: CA file = %q, warnings = %q; want both CAs listed, the old one signing, and a warning with the switch time",
+			w.file("build"), w.sshWarnings())
 	}
 
 	w.pass(time.Minute)
 	w.eventually("the next CA signs", func() bool { w.allNodesReport(); return w.signer(us) != old })
 	if w.file("build") != both || !strings.Contains(both, w.signer(us)) || w.sshWarnings() != "" {
-		t.Errorf("after the day: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
+		t.Errorf("after the overlap: CA file = %q, warnings = %q; want both CAs still listed and no warnings",
+			w.file("build"), w.sshWarnings())
 	}
 
 	w.pass(2 * time.Hour)
 	w.eventually("the old CA is destroyed",
 		func() bool { return w.view().Keyring.Secrets[usGroup+"/"+before.Keys[0].Kid] == nil })
 	if strings.Contains(w.file("build"), old) || w.file("home") != home {
-		t.Errorf("in the end, the files are %q and %q", w.file("build"), w.file("home"))
+		t.Errorf("final CA files: build %q, home %q; want the old CA removed from build, and home unchanged",
+			w.file("build"), w.file("home"))
 	}
 
 	// Only the CA of eu-west is old enough for the schedule. --force then activates that next CA, which the
 	// servers may already trust.
 	w.settings("ssh_ca_rotation: 48h")
-	w.eventually("a CA by schedule", func() bool { return len(w.ca("home").Keys) == 2 })
+	w.eventually("the schedule has created a next CA for eu-west", func() bool { return len(w.ca("home").Keys) == 2 })
 	both, old = w.file("home"), w.signer(us)
 	if len(w.ca("build").Keys) != 1 {
-		t.Error("the schedule rotates a CA of two hours")
+		t.Error("the schedule rotated a CA that is only two hours old")
 	}
 
 	w.rotateCA("", true)
 	if now := w.ca("home"); len(now.Keys) != 1 || now.TrustedUserCaKeys == home ||
 		!strings.Contains(both, now.TrustedUserCaKeys) || now.HostKey != before.HostKey {
-		t.Errorf("after --force: %v", now)
+		t.Errorf("CA of home after --force = %v, want only the prepared CA and an unchanged host key", now)
 	}
 	if file := w.file("build"); strings.Contains(file, old) || !strings.Contains(file, w.signer(us)) {
-		t.Errorf("after --force without a next CA: %q", file)
+		t.Errorf("CA file of build after --force = %q, want the old CA replaced by a new one", file)
 	}
 	if n := len(w.auditLog.with(audit.KindRevocation, "action", "revoke.signing_key")); n != 2 {
-		t.Errorf("%d records would keep the old CAs revoked in a restore, want 2", n)
+		t.Errorf("revoke.signing_key audit records = %d, want 2 so that a restore keeps the old CAs revoked", n)
 	}
 }
 
@@ -300,7 +307,7 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 			if first != nil {
 				must.Do(t, first(w, stolen))
 				if w.settled(); w.opens(stolen, usGroup) || w.file("build") != before.TrustedUserCaKeys {
-					t.Fatal("the proxy is still a member, or the file has changed")
+					t.Fatal("before the revocation, want the proxy out of its recipient group and the CA file unchanged")
 				}
 				w.pass(time.Minute)
 			}
@@ -313,20 +320,22 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 				&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "us-2"})
 			must.Do(t, err)
 			if !slices.Equal(revoked.SshRoutes, []string{"build"}) || !slices.Equal(blast.SshRoutes, revoked.SshRoutes) {
-				t.Errorf("the routes are %v, and in the dry run %v", revoked.SshRoutes, blast.SshRoutes)
+				t.Errorf("affected SSH routes = %v, and %v in the dry run; want [build] in both",
+					revoked.SshRoutes, blast.SshRoutes)
 			}
 
 			now := w.ca("build")
 			if len(now.Keys) != 1 || w.signer(us) == old || !strings.Contains(now.TrustedUserCaKeys, w.signer(us)) {
-				t.Fatalf("the file is %q", now.TrustedUserCaKeys)
+				t.Fatalf("CA file after the revocation = %q, want a single new CA", now.TrustedUserCaKeys)
 			}
 			// Servers may already trust the next CA, so it is kept if the revoked proxy never had access to it.
 			if kept := now.Keys[0].Kid == next; kept != (first != nil) {
-				t.Errorf("the next CA is kept: %t", kept)
+				t.Errorf("next CA kept = %t, want it kept only if the proxy lost access before the CA was created", kept)
 			}
 			if w.file("home") != home || now.HostKey != before.HostKey ||
 				!strings.Contains(w.sshWarnings(), "servers behind build need") {
-				t.Errorf("another region's file or the host key has changed, or the warnings are %q", w.sshWarnings())
+				t.Errorf("warnings = %q, want one about route build, with the host key and the other region's CA file unchanged",
+					w.sshWarnings())
 			}
 
 			// A mesh that is restored from an older snapshot must revoke the CA if it learns of the revocation of
@@ -335,9 +344,9 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 			plan := keyring.PlanRestore(keyring.RestoreFacts{Snapshot: &snapshot, Restoration: &keyring.Restoration{},
 				Denials: []keyring.Denial{{Kind: keyring.DenyNode, Value: stolen.id()}}, Now: w.clock.now()})
 			if plan.SigningKeys[kid].Verifies() || !plan.SigningKeys[w.ca("home").Keys[0].Kid].Verifies() {
-				t.Error("a restore brings the stolen CA back, or revokes that of another region")
+				t.Error("the restore plan trusts the stolen CA or revokes another region's CA, want only the stolen CA revoked")
 			}
-			w.eventually("a record of the revoked CA",
+			w.eventually("the audit log records the CA's revocation",
 				func() bool { return len(w.auditLog.with(audit.KindRevocation, "value", kid)) == 1 })
 		})
 	}
@@ -356,7 +365,7 @@ func TestRevokingAControlNodeReplacesAllSSHCAs(t *testing.T) {
 	must.Do(t, err)
 	if now := w.file("build") + w.file("home"); strings.Contains(now, build) || strings.Contains(now, home) ||
 		!slices.Equal(revoked.SshRoutes, []string{"build", "home"}) {
-		t.Errorf("the files are %q, and the routes %v", now, revoked.SshRoutes)
+		t.Errorf("CA files = %q, affected routes = %v; want new CAs for both build and home", now, revoked.SshRoutes)
 	}
 }
 
@@ -374,6 +383,6 @@ func TestARestoreKeepsTheSSHCA(t *testing.T) {
 	w.settled()
 
 	if w.file("build") != file || w.file("home") != home || !strings.Contains(file, w.signer(us)) {
-		t.Errorf("the files are %q and %q", w.file("build"), w.file("home"))
+		t.Errorf("CA files after the restore: build %q, home %q; want both unchanged", w.file("build"), w.file("home"))
 	}
 }

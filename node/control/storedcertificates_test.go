@@ -206,7 +206,7 @@ func TestRevocationNamesExposedCertificates(t *testing.T) {
 		n := *w.node(j)
 		n.State = keyring.NodeRevoked
 		if got := exposed(snapshot.Blast([]keyring.Node{n}).Findings); !slices.Equal(got, want) {
-			t.Errorf("a dry run for %s names %q, want %q", n.Name, got, want)
+			t.Errorf("the dry run for %s lists the exposed certificates %q, want %q", n.Name, got, want)
 		}
 	}
 

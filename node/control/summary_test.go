@@ -63,10 +63,11 @@ func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
 
 	complete := w.statusFor(nil)
 	if len(complete.Nodes) != 68 || complete.Regions != nil || complete.NodesGone != 0 {
-		t.Errorf("the complete status has %d nodes, and the regions %v", len(complete.Nodes), complete.Regions)
+		t.Errorf("the complete status has %d nodes and the regions %v, want 68 nodes and no region summary",
+			len(complete.Nodes), complete.Regions)
 	}
 	if s := w.statusFor(&iapmeshv1.GetStatusRequest{OmitGone: true}); len(s.Nodes) != 61 || s.NodesGone != 7 {
-		t.Errorf("%d nodes are listed, and %d are gone", len(s.Nodes), s.NodesGone)
+		t.Errorf("with OmitGone, %d nodes are listed and %d are gone, want 61 and 7", len(s.Nodes), s.NodesGone)
 	}
 
 	for region, want := range map[string]string{
@@ -79,11 +80,12 @@ func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
 			names = append(names, n.Node.Name)
 		}
 		if got := strings.Join(names, " "); got != want || s.NodesGone != 7 || len(s.Regions) != 21 {
-			t.Errorf("region %q: %s, want %s; %d gone, %d regions", region, got, want, s.NodesGone, len(s.Regions))
+			t.Errorf("summary for region %q lists %s, want %s; %d nodes gone and %d regions, want 7 and 21",
+				region, got, want, s.NodesGone, len(s.Regions))
 		}
 		first := &iapmeshv1.RegionStatus{Name: "region-0", Nodes: 3, Active: 3, Up: 2, Proxies: 3, Serving: 2}
 		if !proto.Equal(s.Regions[1], first) {
-			t.Errorf("%v, want %v", s.Regions[1], first)
+			t.Errorf("status of region-0 = %v, want %v", s.Regions[1], first)
 		}
 		if !slices.EqualFunc(s.Warnings, complete.Warnings, func(a, b *iapmeshv1.Warning) bool { return proto.Equal(a, b) }) {
 			t.Errorf("the warnings are %v, want %v", s.Warnings, complete.Warnings)
@@ -91,7 +93,7 @@ func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
 	}
 
 	if got := subjectsOf(complete, "region_down"); !slices.Equal(got, []string{"region-1 0"}) {
-		t.Errorf("down: %q", got)
+		t.Errorf("region_down warnings = %q, want only region-1", got)
 	}
 }
 
@@ -109,17 +111,17 @@ func TestWarningsDoNotGrowWithDeadNodes(t *testing.T) {
 	complete, summary := w.statusFor(nil), w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true})
 	for _, s := range []*iapmeshv1.Status{complete, summary} {
 		if got := subjectsOf(s, "node_down"); !slices.Equal(got, []string{"many nodes 60"}) {
-			t.Errorf("down: %q", got)
+			t.Errorf("node_down warnings = %q, want one merged warning for 60 nodes", got)
 		}
 	}
 	if all, merged := subjectsOf(complete, "region_down"), subjectsOf(summary, "region_down"); len(all) != 12 ||
 		!slices.Equal(merged, []string{"many regions 12"}) {
-		t.Errorf("regions that are down: %q, and in the summary %q", all, merged)
+		t.Errorf("region_down warnings = %q, and %q in the summary; want 12, and one merged warning", all, merged)
 	}
 
 	series := warningSeries(t, registry)
 	if !slices.Equal(series["node_down"], []float64{60}) || len(series["region_down"]) != 12 {
-		t.Errorf("the series are %v", series)
+		t.Errorf("iapmesh_warnings series = %v, want one node_down series with value 60 and 12 region_down series", series)
 	}
 }
 
@@ -144,7 +146,7 @@ func TestASmallMeshMergesDeadNodesExceptInItsCompleteStatus(t *testing.T) {
 	w.addFormer(3)
 	w.silence(w.proxies[:5]...)
 	if got := subjectsOf(w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true}), "node_down"); len(got) != 5 {
-		t.Errorf("a few are down: %q", got)
+		t.Errorf("node_down warnings with 5 nodes down = %q, want 5 separate warnings", got)
 	}
 
 	w.silence(w.proxies[1:]...)
@@ -152,11 +154,12 @@ func TestASmallMeshMergesDeadNodesExceptInItsCompleteStatus(t *testing.T) {
 		s := w.statusFor(req)
 		if got := subjectsOf(s, "node_down"); !slices.Equal(got, []string{"many nodes 48"}) || len(s.Nodes) != 50 ||
 			s.Regions != nil {
-			t.Errorf("%v: down are %q, of %d nodes, and the regions %v", req, got, len(s.Nodes), s.Regions)
+			t.Errorf("request %v: node_down warnings = %q, %d nodes, regions %v; want one merged warning for 48 nodes, 50 nodes and no regions",
+				req, got, len(s.Nodes), s.Regions)
 		}
 	}
 	if got := warningSeries(t, registry)["node_down"]; !slices.Equal(got, []float64{48}) {
-		t.Errorf("the series are %v", got)
+		t.Errorf("node_down series = %v, want [48]", got)
 	}
 
 	var names []string
@@ -166,7 +169,7 @@ func TestASmallMeshMergesDeadNodesExceptInItsCompleteStatus(t *testing.T) {
 		}
 	}
 	if len(names) != 48 || !slices.IsSorted(names) {
-		t.Errorf("the complete status warns of %v", names)
+		t.Errorf("the complete status has node_down warnings for %v, want 48 nodes sorted by name", names)
 	}
 }
 

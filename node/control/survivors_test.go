@@ -125,7 +125,7 @@ func TestRestoreKeepsControlNodesThatBothStatesTrust(t *testing.T) {
 				check(j, false)
 			}
 			if len(status.Problems) > 0 {
-				t.Errorf("problems: %q", status.Problems)
+				t.Errorf("restore problems = %q, want none", status.Problems)
 			}
 		})
 	}
@@ -147,12 +147,13 @@ func TestConfirmationExcludesKeptControlNode(t *testing.T) {
 		wantKind(t, "except "+name, confirm("suspect", name), fault.Invalid, "iapmesh quarantine node n-")
 	}
 	if !w.node(suspect).Trusted() || w.view().Keyring.Closed() == nil {
-		t.Fatal("a refused confirmation has taken effect")
+		t.Fatal("a rejected confirmation quarantined the node or reopened the mesh")
 	}
 
 	must.Do(t, confirm("suspect"))
 	if n := w.node(suspect); n.State != keyring.NodeQuarantined || !w.node(standby).Trusted() {
-		t.Errorf("the excluded node is %s, and the other one %s", n.State, w.node(standby).State)
+		t.Errorf("the excluded node is %s and the standby is %s, want quarantined and trusted",
+			n.State, w.node(standby).State)
 	}
 	if len(w.auditLog.with(audit.KindAdmin, "except", suspect.id())) == 0 {
 		t.Error("the audit log lacks the exception")
@@ -198,7 +199,8 @@ func TestReportedRevocationStopsKeptControlNode(t *testing.T) {
 				{Kind: keyring.DenyNode, Value: standby.id()}, {Kind: keyring.DenyNode, Value: w.firstNode.id()}})
 
 			if w.node(standby).State != keyring.NodeRevoked || !w.node(w.firstNode).Trusted() {
-				t.Errorf("the standby is %s, and the leader %s", w.node(standby).State, w.node(w.firstNode).State)
+				t.Errorf("the standby is %s and the leader is %s, want revoked and trusted",
+					w.node(standby).State, w.node(w.firstNode).State)
 			}
 		})
 	}
@@ -218,13 +220,13 @@ func TestRestoreWarnsIfOneControlNodeRemains(t *testing.T) {
 	}
 
 	if problems := dryRun(); len(problems) > 0 {
-		t.Errorf("a mesh with one control node: %q", problems)
+		t.Errorf("restore problems for a mesh with one control node = %q, want none", problems)
 	}
 
 	w.addControl("newer")
 	for _, problems := range [][]string{dryRun(), w.mustRestore(saved).Problems} {
 		if len(problems) != 1 || !strings.Contains(problems[0], "quarantines newer, so only control node founder") {
-			t.Errorf("problems: %q", problems)
+			t.Errorf("restore problems = %q, want one that says only founder remains", problems)
 		}
 	}
 }
@@ -243,7 +245,7 @@ func TestRestoreRefusesToQuarantineLastPossibleLeader(t *testing.T) {
 
 		wantKind(t, name, err, fault.Conflict, "transfer leadership")
 		if w.view().Keyring.Closed() != nil {
-			t.Errorf("%s: the mesh is closed", name)
+			t.Errorf("%s: the rejected restore closed the mesh, want it open", name)
 		}
 	}
 }

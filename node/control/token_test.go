@@ -106,11 +106,11 @@ func TestWithoutItsTokenAKeyChangesAndTellsNothing(t *testing.T) {
 				answers = append(answers, fmt.Sprint(err))
 			}
 			if id := p.Provision.TokenID(t.Context(), p.secret.ID(), token); id != "" {
-				t.Errorf("a stranger has the rate of token %s", id)
+				t.Errorf("TokenID of an invalid token = %s, want none, so that it gets no rate limit of its own", id)
 			}
 		}
 		if refused := p.recordsOfKey("refused"); len(refused) > 0 || p.written(state.KeyPath(p.secret.ID())) != before {
-			t.Errorf("strangers have changed the key, or caused records: %v", refused)
+			t.Errorf("joins with invalid tokens changed the key or wrote audit records: %v", refused)
 		}
 		return answers
 	}
@@ -120,23 +120,24 @@ func TestWithoutItsTokenAKeyChangesAndTellsNothing(t *testing.T) {
 	usedUp := tryAll()
 	p.revokeKey(p.secret.ID(), iapmeshv1.Cascade_CASCADE_KEEP)
 	if diff := cmp.Diff(unused, usedUp) + cmp.Diff(unused, tryAll()); diff != "" {
-		t.Errorf("strangers learn the state of the key:\n%s", diff)
+		t.Errorf("the errors for invalid tokens reveal the state of the key:\n%s", diff)
 	}
 	wantKind(t, "a token for a revoked key", p.join(p.pod(p.token())), fault.Denied, "revoked")
 
 	admitted, voucher := p.recordsOfKey("admitted"), p.node(real).Voucher
 	if len(admitted) != 1 || admitted[0]["issuer"] != p.platform.URL || admitted[0]["vouched_for"] != platformtest.Subject ||
 		voucher.Issuer != p.platform.URL || voucher.Subject != platformtest.Subject {
-		t.Errorf("who has vouched: %v, %+v", admitted, voucher)
+		t.Errorf("admission records = %v, voucher = %+v; want one record, and the platform's issuer and subject in both",
+			admitted, voucher)
 	}
 
 	for part := range strings.SplitSeq(real.body.Token, ".") {
 		if strings.Contains(fmt.Sprint(admitted), part) {
-			t.Error("the token is in the audit log")
+			t.Error("the audit log contains part of the token")
 		}
 		for _, e := range p.entries() {
 			if bytes.Contains(e.Value, []byte(part)) {
-				t.Errorf("the token is in %s", e.Key)
+				t.Errorf("the stored record %s contains part of the token", e.Key)
 			}
 		}
 	}
@@ -156,7 +157,7 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 	first.body.Token = other.body.Token
 	wantKind(t, "a repeated join with another node's token", p.join(first), fault.Denied, usedToken)
 	if uses := p.key(p.secret.ID()).Uses; uses != 2 {
-		t.Errorf("%d uses", uses)
+		t.Errorf("uses of the key = %d, want 2", uses)
 	}
 
 	refuses := func(when string) {
@@ -177,10 +178,10 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 	refuses("of a former node")
 
 	if refused := p.recordsOfKey("refused"); len(refused) != 1+3 || refused[1]["vouched_for"] != platformtest.Subject {
-		t.Errorf("each token may cause three records: %v", refused)
+		t.Errorf("audit records of refused joins = %v, want 4, because each token causes at most three", refused)
 	}
 	if counted := p.auditLog.counted.Load(); counted != 3 {
-		t.Errorf("%d of the other 3 refusals are counted", counted)
+		t.Errorf("refusals that were only counted = %d, want 3", counted)
 	}
 
 	p.rotate()
@@ -205,7 +206,8 @@ func TestOnlyJoinsWaitForTheIssuer(t *testing.T) {
 	p.pass(2 * time.Hour)
 	p.settled()
 	if !p.node(pod).Trusted() || p.platform.Requests.Load() != asked || len(p.recordsOfKey("refused")) > 0 {
-		t.Errorf("the node is %s; records: %v", p.node(pod).State, p.recordsOfKey("refused"))
+		t.Errorf("during the outage the node is %s, with refusals %v; want it trusted, no refusals and no requests to the issuer",
+			p.node(pod).State, p.recordsOfKey("refused"))
 	}
 }
 
@@ -232,7 +234,7 @@ func TestNodesRaceForOneToken(t *testing.T) {
 	racing.Wait()
 
 	if admitted.Load() != 1 {
-		t.Errorf("%d nodes were admitted", admitted.Load())
+		t.Errorf("%d nodes were admitted, want 1", admitted.Load())
 	}
 }
 
@@ -267,7 +269,7 @@ func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
 		approved, _, _, err := p.Provision.ApproveKey(t.Context(), "admin/bob", id)
 		must.Do(t, err)
 		if diff := cmp.Diff(rule, approved.Token); diff != "" {
-			t.Error(diff)
+			t.Errorf("token rule of the approved key (-want +got):\n%s", diff)
 		}
 	}
 
@@ -350,7 +352,7 @@ func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
 	sent := &iapmeshv1.ProvisioningKey{}
 	must.Do(t, proto.Unmarshal(state.ForFollowers(stored.Key, stored.Value), sent))
 	if sent.TokenRule.GetIssuer() != platform.URL || sent.TokenRule.Keys != "" {
-		t.Errorf("proxies get %v", sent.TokenRule)
+		t.Errorf("token rule sent to proxies = %v, want the issuer without its keys", sent.TokenRule)
 	}
 }
 
@@ -367,9 +369,9 @@ func TestATokenLeavesScopeLineageAndCascadesAsTheyAre(t *testing.T) {
 	resp, err := p.Provision.GetLineage(t.Context(), &iapmeshv1.GetLineageRequest{Key: p.secret.ID()})
 	must.Do(t, err)
 	if nodes := resp.Lineage.Keys[0].Nodes; len(nodes) != 1 || nodes[0].Node.Voucher.GetSubject() != platformtest.Subject {
-		t.Errorf("the lineage: %v", nodes)
+		t.Errorf("nodes in the lineage = %v, want one with the token's subject as voucher", nodes)
 	}
 
 	p.revokeKey(p.secret.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
-	p.eventually("the cascade", func() bool { return p.node(pod).State == keyring.NodeQuarantined })
+	p.eventually("the cascade has quarantined the node", func() bool { return p.node(pod).State == keyring.NodeQuarantined })
 }

@@ -23,7 +23,7 @@ func TestTheWholeConfigurationMayNotGrowPastItsLimit(t *testing.T) {
 		refused       bool
 	}{{0, 124, false}, {124, 125, true}, {130, 129, false}, {130, 131, true}} {
 		if err := checkTotalSize(routes(c.before), routes(c.after)); (err != nil) != c.refused {
-			t.Errorf("from %d to %d routes: %v", c.before, c.after, err)
+			t.Errorf("going from %d to %d routes: got error %v, want an error: %v", c.before, c.after, err, c.refused)
 		}
 	}
 }

@@ -33,7 +33,7 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 		"ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	w.joined(w.boot, "px", "eu-west")
 	for _, j := range []*joiner{near, far} {
-		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
+		w.eventually("the node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 	}
 	_, err = transfer("near", "")
 	wantKind(t, "who does not vote", err, fault.Conflict, "is not a voter")
@@ -56,21 +56,21 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 		"another led, by the caller": {"", near.id(), w.firstNode.id()}, // a retry after the response to the first call was lost
 	} {
 		if resp, err := transfer(tc.to, tc.from); err != nil || resp.Leader != tc.leader {
-			t.Errorf("%s: %v, %v", name, resp, err)
+			t.Errorf("%s: TransferLeadership = %v, %v; want the current leader", name, resp, err)
 		}
 	}
 	if len(e.lead) != 0 {
-		t.Errorf("the lead went to %v", e.lead)
+		t.Errorf("leadership was transferred to %v, want no transfer", e.lead)
 	}
 
 	for _, to := range []string{"", "far"} {
 		if _, err := transfer(to, w.firstNode.id()); err != nil {
-			t.Errorf("to %q: %v", to, err)
+			t.Errorf("transfer to %q failed: %v", to, err)
 		}
 	}
 	if !slices.Equal(e.lead, []string{near.id(), far.id()}) ||
 		len(w.auditLog.with("admin", "action", "control.transfer")) != 2 {
-		t.Errorf("the lead went to %v, want near, which is least behind, then far; records: %v",
+		t.Errorf("leadership went to %v, want near (least behind) and then far; audit records = %v, want 2",
 			e.lead, w.auditLog.with("admin", "action", "control.transfer"))
 	}
 

@@ -26,7 +26,7 @@ func TestUnrecognizedWarningsAreShownAboutTheirNode(t *testing.T) {
 			func(shown *iapmeshv1.Warning) bool { return !strings.Contains(shown.Text, "fan") })
 	}
 	if health.AdviceFor(unrecognized).Urgent {
-		t.Error("a node can raise an urgent warning by its word alone")
+		t.Error("unrecognized warnings are urgent, so any node could raise an urgent warning")
 	}
 
 	// A kind of a later release, no kind, and an urgent kind that only the leader may raise.

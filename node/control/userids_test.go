@@ -60,7 +60,7 @@ func (w *world) wantIDWarnings(when string, want ...string) {
 	got := w.idWarnings()
 	if strings.Count(got, "\n") != len(want) ||
 		slices.ContainsFunc(want, func(text string) bool { return !strings.Contains(got, text) }) {
-		w.t.Errorf("%s, status says %q, want %q", when, got, want)
+		w.t.Errorf("%s: user ID warnings = %q, want %q", when, got, want)
 	}
 }
 
@@ -107,7 +107,8 @@ func TestWhichChangesOfAProviderWarn(t *testing.T) {
 		w.wantIDWarnings("after a new block")
 		for where, said := range map[string]string{"apply": w.applies(tc.after), "status": w.idWarnings()} {
 			if strings.Contains(said, "corp/ana") != (tc.field != "") || !strings.Contains(said, tc.field) {
-				t.Errorf("%s: %s says %q, want a warning of %q", tc.after, where, said, tc.field)
+				t.Errorf("after applying %s: %s warnings = %q, want a warning about field %q (none if empty)",
+					tc.after, where, said, tc.field)
 			}
 		}
 	}
@@ -128,7 +129,7 @@ func TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt(t *testing.T) {
 	for _, when := range []string{"the change", "the same file again"} {
 		said := w.applies(changed)
 		if slices.ContainsFunc(want, func(text string) bool { return !strings.Contains(said, text) }) {
-			t.Errorf("apply of %s says %q", when, said)
+			t.Errorf("warnings from applying %s = %q, want all three user ID warnings", when, said)
 		}
 		w.wantIDWarnings("after "+when, want...)
 	}
@@ -145,7 +146,7 @@ func TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt(t *testing.T) {
 
 	if said := w.applies(samlNamed("corp", ", subject_attribute: uid, email_attribute: upn")); !strings.Contains(said,
 		"saml.email_attribute changed") {
-		t.Errorf("apply of another source of addresses says %q", said)
+		t.Errorf("warnings after changing email_attribute = %q, want one about that change", said)
 	}
 	w.clock.advance(30 * 24 * time.Hour)
 	w.wantIDWarnings("after 30 days")
@@ -162,7 +163,7 @@ func TestAProviderThatIsDeletedAndCreatedAgainWarnsOfIDs(t *testing.T) {
 	w.wantIDWarnings("without the provider", "--all-providers")
 
 	if said := w.applies(samlNamed("corp", ", subject_attribute: uid")); !strings.Contains(said, "subject_attribute") {
-		t.Errorf("apply says %q", said)
+		t.Errorf("warnings after recreating the provider = %q, want one about subject_attribute", said)
 	}
 	w.wantIDWarnings("with other settings", "saml.subject_attribute changed")
 }
@@ -176,7 +177,7 @@ func TestOneAddressWithTwoIDsWarns(t *testing.T) {
 
 	const two = "eve@example.com has corp/eve (denied in Route/payroll) and corp/7-eve."
 	if said := w.applies(idSettings + samlNamed("corp", "") + idRoute); !strings.Contains(said, two) {
-		t.Errorf("apply says %q", said)
+		t.Errorf("apply warnings = %q, want one about the two IDs of eve@example.com", said)
 	}
 	w.wantIDWarnings("with a deny", two)
 
@@ -194,7 +195,7 @@ func TestWhichAddressesABlockGets(t *testing.T) {
 	want := func(got keyring.BlockedAddresses, text string) {
 		t.Helper()
 		if fmt.Sprint(got.List()) != text {
-			t.Errorf("%v, want %s", got.List(), text)
+			t.Errorf("blocked addresses = %v, want %s", got.List(), text)
 		}
 	}
 
@@ -219,7 +220,7 @@ func TestWhichAddressesABlockGets(t *testing.T) {
 		Block: true, Addresses: []*iapmeshv1.BlockedAddress{{Email: "a\tb"}}}))
 	wantKind(t, "a tab in an address", err, fault.Invalid, "control characters")
 	if used := w.view().FeaturesInUse(); len(used) > 0 {
-		t.Errorf("blocks have switched on %q", used)
+		t.Errorf("features in use after the blocks = %q, want none", used)
 	}
 }
 
@@ -235,7 +236,7 @@ func (w *world) wantUnspecified(when string, v *state.View, want ...string) {
 	w.t.Helper()
 	for _, name := range []string{"corp", "during", "later"} {
 		if got := v.AsksUnspecified(name); got != slices.Contains(want, name) {
-			w.t.Errorf("%s, %s is asked as 0.2 did: %t", when, name, got)
+			w.t.Errorf("%s: AsksUnspecified(%s) = %t, want the opposite", when, name, got)
 		}
 	}
 }
@@ -252,7 +253,7 @@ func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
 	recovered, err := w.survivor().Plan()
 	must.Do(t, err)
 	if v, err := state.Build(recovered.Entries, w.view().Revision); err != nil || !v.HasNameIDDefaults() {
-		t.Errorf("a new engine does not note where the state comes from: %v", err)
+		t.Errorf("the rebootstrapped state has no NameID defaults record (error %v), want one", err)
 	}
 
 	w.runs(w.firstNode, feature.All().Names())
@@ -260,7 +261,7 @@ func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
 	w.wantUnspecified("beside a node of 0.2", w.view(), "corp", "during", "later")
 	w.wantIDWarnings("beside a node of 0.2")
 	w.runs(old, feature.All().Of("0.3"))
-	w.eventually("the end of the upgrade", func() bool { return !w.view().AsksUnspecified("later") })
+	w.eventually("the upgrade is complete", func() bool { return !w.view().AsksUnspecified("later") })
 	w.wantIDWarnings("beside a node of 0.3", "different IDs: old.")
 
 	w.runs(old, feature.All().Names())
@@ -270,7 +271,7 @@ func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
 	w.wantUnspecified("after the upgrade", w.view(), "corp", "during")
 	w.wantIDWarnings("after the upgrade")
 	if used := w.view().FeaturesInUse(); len(used) > 0 {
-		t.Errorf("the upgrade has switched on %q", used)
+		t.Errorf("features in use after the upgrade = %q, want none", used)
 	}
 
 	fresh := w.view().NameIDDefaults(w.clock.now())
@@ -304,6 +305,6 @@ func TestAMeshThatHasRun03KeepsItsIDs(t *testing.T) {
 	v, err := state.Build(created, at)
 	must.Do(t, err)
 	if got := v.NameIDDefaults(w.clock.now()); got.Upgrading || got.UnknownBefore != nil {
-		t.Errorf("a mesh that 0.3 has created gets %v", got)
+		t.Errorf("NameID defaults of a mesh that 0.3 created = %v, want no upgrade marker", got)
 	}
 }

@@ -57,7 +57,7 @@ func TestVoterChanges(t *testing.T) {
 			changes = append(changes, map[bool]string{true: "+", false: "-"}[s.votes]+s.id)
 		}
 		if got := strings.Join(changes, " "); got != tc.changes {
-			t.Errorf("%s: %s: %q, want %q", name, tc.seats, got, tc.changes)
+			t.Errorf("%s: voter changes for %s = %q, want %q", name, tc.seats, got, tc.changes)
 		}
 	}
 }
@@ -108,11 +108,11 @@ func checkVoterPlan(t *testing.T, mesh string) {
 		s.votes = !s.votes
 		switch {
 		case step == len(seats):
-			t.Fatalf("%s: the changes do not end", mesh)
+			t.Fatalf("mesh %s: the voter changes do not converge", mesh)
 		case s.leads, !hasMajority(seats), s.votes && s.condition != steady:
-			t.Fatalf("%s: the change of %s is not safe", mesh, s.id)
+			t.Fatalf("mesh %s: changing node %s demotes the leader, loses the quorum or promotes an unsteady node", mesh, s.id)
 		case !s.votes && s.isUp() && slices.ContainsFunc(seats, isDownVoter):
-			t.Fatalf("%s: %s loses its vote, and one that is down keeps it", mesh, s.id)
+			t.Fatalf("mesh %s: live node %s is demoted while a node that is down keeps its vote", mesh, s.id)
 		}
 	}
 
@@ -122,6 +122,7 @@ func checkVoterPlan(t *testing.T, mesh string) {
 	voters, spare := countSeats(seats, votes), countSeats(seats, func(s seat) bool { return !s.votes && s.isUp() })
 	if voters%2 == 0 || voters > MaxVoters || spare > 1 && voters < MaxVoters ||
 		spare > 0 && slices.ContainsFunc(seats, isDownVoter) {
-		t.Fatalf("%s ends as %+v", mesh, seats)
+		t.Fatalf("mesh %s ends as %+v, want an odd number of voters up to MaxVoters, and no spare node left that should vote",
+			mesh, seats)
 	}
 }

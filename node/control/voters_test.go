@@ -95,21 +95,21 @@ func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
 	w.start()
 
 	second := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("the second to follow", func() bool { m, _ := e.votes(second); return m })
+	w.eventually("the second control node is a Raft member", func() bool { m, _ := e.votes(second); return m })
 	w.allNodesReport()
 	w.settled() // the leader has now seen the node report
 	w.clock.advance(10 * time.Second)
 
 	third := w.joined(w.boot, "control-3", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("the third to follow", func() bool { m, _ := e.votes(third); return m })
+	w.eventually("the third control node is a Raft member", func() bool { m, _ := e.votes(third); return m })
 	w.allNodesReport()
 	w.settled()
 	if _, voter := e.votes(second); voter {
-		t.Error("one voter became two: two fail more easily than one")
+		t.Error("the second control node was promoted alone, want it to wait: two voters are less available than one")
 	}
 
 	both := func() bool { _, a := e.votes(second); _, b := e.votes(third); return a && b }
-	w.eventually("both to vote once the third is steady, too", func() bool {
+	w.eventually("both new control nodes are voters", func() bool {
 		w.clock.advance(100 * time.Millisecond)
 		w.allNodesReport()
 		return both()
@@ -119,7 +119,7 @@ func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
 	// lose the quorum.
 	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "control-2"})))
-	w.eventually("its removal", func() bool { m, _ := e.votes(second); return !m })
+	w.eventually("the revoked node is removed from Raft", func() bool { m, _ := e.votes(second); return !m })
 	_, _, err := w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "control-3"})
 	wantKind(t, "revoke one of two", err, fault.Denied, "add control nodes first")
@@ -136,7 +136,7 @@ func TestAnUnsteadyCandidateDoesNotVote(t *testing.T) {
 
 	a, b := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "control-3",
 		"ap-south", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("both to follow", func() bool { m, _ := e.votes(a); n, _ := e.votes(b); return m && n })
+	w.eventually("both new control nodes are Raft members", func() bool { m, _ := e.votes(a); n, _ := e.votes(b); return m && n })
 
 	for range 5 {
 		w.allNodesReport()
@@ -146,7 +146,7 @@ func TestAnUnsteadyCandidateDoesNotVote(t *testing.T) {
 	}
 
 	if _, voter := e.votes(a); voter {
-		t.Error("who is silent votes")
+		t.Error("a control node that keeps going silent was promoted, want it to stay a non-voter")
 	}
 }
 
@@ -192,21 +192,21 @@ func TestANewLeaderWhoseViewLagsPutsNobodyOut(t *testing.T) {
 	late := &behind{watched: w.engine, goOn: make(chan struct{})}
 	config.Store, config.Source = late, state.NewSource(late, slog.New(slog.DiscardHandler))
 	w.run(config.Source.Run)
-	w.eventually("an old view", func() bool { return config.Source.Load() != nil })
+	w.eventually("the lagging view is loaded", func() bool { return config.Source.Load() != nil })
 
 	stop := w.lead(w.Controller)
 	j := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("the second to follow", func() bool { member, _ := e.votes(j); return member })
+	w.eventually("the second control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 	stop()
 
 	w.Controller = control.New(config)
 	defer w.lead(w.Controller)()
-	w.eventually("what the new leader does first",
+	w.eventually("the new leader has synced its store or removed a server",
 		func() bool { return late.asked.Load() || len(e.revokedAt()) > 0 })
 
 	close(late.goOn)
 	w.settled()
 	if out := e.revokedAt(); len(out) != 0 {
-		t.Errorf("the new leader removes %v", out)
+		t.Errorf("the new leader removed the servers %v, want none removed", out)
 	}
 }

@@ -25,7 +25,7 @@ func (w *world) wantObjects(code string, kind diag.Kind, want ...string) {
 	got := w.warningsWithCode(code)
 	if len(got) != 1 || got[0].Incomplete ||
 		!slices.Equal(slices.Sorted(slices.Values(kind.Names(got[0].Objects))), slices.Sorted(slices.Values(want))) {
-		w.t.Errorf("%s: got %v, want each %s of %v", code, got, kind, want)
+		w.t.Errorf("warnings with code %s = %v, want one whose %s objects are %v", code, got, kind, want)
 	}
 }
 
@@ -49,7 +49,7 @@ func TestEveryWarningInTheStatusHasACode(t *testing.T) {
 		return out
 	}
 	if got := w.warningsWithCode(""); len(got) > 0 || len(w.warningsWithCode("webhook")) != 1 {
-		t.Errorf("the hook was not called, or warnings have no code: %v", got)
+		t.Errorf("warnings without a code = %v, want none, and one webhook warning from the hook", got)
 	}
 }
 
@@ -82,7 +82,7 @@ func TestWarningsListExactlyTheAffectedRoutes(t *testing.T) {
 
 	report(near, missing("key", "app-0"), missing("other", "app-0", "echo"))
 	if got := w.warningsWithCode(diag.WarnRouteSecret); len(got) != 2 {
-		t.Errorf("two missing secrets with the same first route: %v", got)
+		t.Errorf("warnings for two missing secrets with the same first route = %v, want two", got)
 	}
 
 	forged := missing("key", "echo")

@@ -21,6 +21,7 @@ func TestRolloutOfLargeMeshIsSentLessOften(t *testing.T) {
 		return nil
 	})
 	if took := time.Since(began); !errors.Is(err, enough) || took < 500*time.Millisecond {
-		t.Errorf("sent %d messages within %v: %v", sent, took, err)
+		t.Errorf("WatchRollout sent %d messages in %v and returned %v, want at least 500ms for two messages",
+			sent, took, err)
 	}
 }

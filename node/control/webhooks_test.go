@@ -93,7 +93,7 @@ func (w *chatWorld) after(d time.Duration) {
 func (w *chatWorld) wantPosted(texts ...string) {
 	w.t.Helper()
 	if !slices.EqualFunc(w.posted, texts, strings.Contains) {
-		w.t.Fatalf("the chat has got %q, want %q", w.posted, texts)
+		w.t.Fatalf("messages posted to the chat = %q, want %q", w.posted, texts)
 	}
 	w.posted = nil
 }
@@ -111,7 +111,7 @@ func (w *chatWorld) wantWarnings(texts ...string) {
 func (w *chatWorld) wantNothingStored() {
 	w.t.Helper()
 	if ids, failures := w.toTell(), w.view().WebhookFailures(); len(ids) > 0 || len(failures) > 0 {
-		w.t.Fatalf("still stored: the messages %q, the failures %v", ids, failures)
+		w.t.Fatalf("stored messages = %q and failures = %v, want none", ids, failures)
 	}
 }
 
@@ -133,7 +133,7 @@ func TestWebhookMessageAndWarningSurviveTheLeader(t *testing.T) {
 	w.clock.advance(time.Second)
 	emergency := w.asks("fire", time.Minute)
 	if request := w.written(state.PrefixAccessRequest + emergency); request != w.written(state.PrefixWebhookMessage+emergency) {
-		t.Error("the request and its message are of different commits")
+		t.Error("the request and its webhook message were written in different commits, want one commit")
 	}
 
 	w.after(0)
@@ -143,10 +143,11 @@ func TestWebhookMessageAndWarningSurviveTheLeader(t *testing.T) {
 	}
 
 	if w.attempts != 24 || w.written(state.PrefixWebhookFailure+"fire") != failed {
-		t.Errorf("%d attempts in ten minutes, want 24, and no commit for a failure that is stored", w.attempts)
+		t.Errorf("%d attempts in ten minutes, want 24, and no rewrite of the stored failure", w.attempts)
 	}
 	if !slices.Equal(features, w.view().FeaturesInUse()) {
-		t.Errorf("the way back to 0.3 has ended: %q", w.view().FeaturesInUse())
+		t.Errorf("features in use = %q, want them unchanged so that a rollback to 0.3 stays possible",
+			w.view().FeaturesInUse())
 	}
 
 	w.restart()
@@ -167,7 +168,7 @@ func TestWebhookTellsTheOutcome(t *testing.T) {
 		for i, message := range w.posted {
 			w.posted[i] = strings.ReplaceAll(message, "\u200b", "")
 			if strings.Contains(message, "disk") {
-				t.Errorf("the chat is told a reason: %s", message)
+				t.Errorf("the message contains the user's reason, want it omitted: %s", message)
 			}
 		}
 		w.wantPosted(want)
@@ -190,7 +191,7 @@ func TestWebhookTellsTheOutcome(t *testing.T) {
 	w.reply = func(http.ResponseWriter, string) { // refuse the request while the first message is being sent
 		w.reply = nil
 		if err := w.refuseBecause("bob", id, "the disk is fine"); err != nil {
-			t.Error(err)
+			t.Errorf("refusing the request failed: %v", err)
 		}
 	}
 	var sending sync.WaitGroup
@@ -243,10 +244,10 @@ func TestWebhookMessagesOutOfDate(t *testing.T) {
 	w.after(0)
 	if all := strings.Join(w.posted, "\n"); len(w.posted) != 4 || strings.Contains(all, " requests ") ||
 		!strings.Contains(w.posted[0], "EMERGENCY ACCESS") || strings.Count(all, "the outcome dates from") != 3 {
-		t.Errorf("want the emergency and three late outcomes: %s", all)
+		t.Errorf("want the emergency message followed by three late outcomes, got: %s", all)
 	}
 	if got := w.toTell(); !slices.Equal(got, []string{expired}) {
-		t.Errorf("stored: %q, want only what the clock alone has ended", got)
+		t.Errorf("stored messages = %q, want only the one for the request that expired", got)
 	}
 
 	w.pass(24 * time.Hour)
@@ -267,7 +268,7 @@ func TestWhatEndsTheWarningOfAWebhook(t *testing.T) {
 		"no webhook": func(w *chatWorld) { w.applies(rootYAML) },
 		"a test": func(w *chatWorld) {
 			if resp := w.test("root"); !resp.Accepted || resp.Status != http.StatusOK || resp.Format != "slack" {
-				w.t.Errorf("the test: %v", resp)
+				w.t.Errorf("TestWebhook = %v, want it accepted with status 200 in the slack format", resp)
 			}
 			w.wantPosted("This is a test message")
 		},
@@ -277,7 +278,7 @@ func TestWhatEndsTheWarningOfAWebhook(t *testing.T) {
 			w := startChat(t)
 			w.refuses(http.StatusNotFound, "no_service", "")
 			if resp := w.test("root"); resp.Accepted || !strings.Contains(resp.Reason, "no_service") {
-				t.Errorf("the test: %v", resp)
+				t.Errorf("TestWebhook = %v, want it rejected with the reason no_service", resp)
 			}
 
 			w.refuses(http.StatusForbidden, "invalid_token", "")
@@ -306,7 +307,7 @@ func TestWebhookWithoutAURL(t *testing.T) {
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, hookedRootYAML))
 	must.Do(t, err)
 	if all := strings.Join(applied.Warnings, "\n"); !strings.Contains(all, says) || strings.Contains(all, "T0PSECRET") {
-		t.Errorf("apply warns: %s", all)
+		t.Errorf("apply warnings = %q, want one about the invalid URL that does not reveal the secret", all)
 	}
 
 	id := w.asks("fire", time.Hour)
@@ -371,12 +372,13 @@ func TestAnEmergencyMessageIsDroppedOnlyWithARecord(t *testing.T) {
 	w.after(0)
 	if got := dropped("too many newer messages wait"); len(got) != 1 || got[0].RequestID != "0000" ||
 		len(w.toTell()) != webhook.MaxLateEmergencies+1 {
-		t.Errorf("%d records, %d messages", len(got), len(w.toTell()))
+		t.Errorf("got %d audit records of dropped messages and %d stored messages, want 1 for the oldest and MaxLateEmergencies+1",
+			len(got), len(w.toTell()))
 	}
 
 	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "fire"})))
 	w.run(w.sender.Run)
-	w.eventually("each has its record", func() bool {
+	w.eventually("every dropped message has an audit record", func() bool {
 		return len(dropped("the group or its webhook was removed")) == webhook.MaxLateEmergencies+1 &&
 			len(w.view().WebhookFailures()) == 0
 	})

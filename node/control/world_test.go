@@ -203,7 +203,7 @@ func newWorldCreatedWith(t testing.TB, createdWith string) *world {
 		defer stop()
 		err = control.Found(ctx, engine, found)
 		if again := control.Found(ctx, engine, found); !fault.Is(again, fault.Conflict) {
-			t.Errorf("found twice: %v", again)
+			t.Errorf("second call of Found: got error %v, want Conflict", again)
 		}
 		return err
 	})
@@ -278,7 +278,7 @@ func (w *world) lead(c *control.Controller) (stop func()) {
 
 func (w *world) awaitLeadership(c *control.Controller) {
 	w.t.Helper()
-	w.eventually("the lead", func() bool { term, _ := c.Leading(); return term != 0 && w.source.Load() != nil })
+	w.eventually("the controller is the leader", func() bool { term, _ := c.Leading(); return term != 0 && w.source.Load() != nil })
 }
 
 func start(t testing.TB) *world { t.Helper(); return newWorld(t).start() }
@@ -290,7 +290,7 @@ func (w *world) run(f func(context.Context) error) {
 	w.t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil && !errors.Is(err, context.Canceled) {
-			w.t.Errorf("run: %v", err)
+			w.t.Errorf("a background task failed: %v", err)
 		}
 	})
 }
@@ -337,7 +337,7 @@ func (w *world) settled() {
 	for range 2 {
 		w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: value,
 			At: w.Clock.Confirmed(), ExpiresAt: w.Clock.Confirmed()}))
-		w.eventually("a round of the leader",
+		w.eventually("the leader has pruned the marker revocation",
 			func() bool { return w.view().Keyring.Revocations[keyring.RevokeSession][value] == nil })
 	}
 }
@@ -469,7 +469,7 @@ func public(k ed25519.PrivateKey) ed25519.PublicKey { return k.Public().(ed25519
 func wantKind(t testing.TB, what string, err error, kind fault.Kind, says string) {
 	t.Helper()
 	if !fault.Is(err, kind) || !strings.Contains(fmt.Sprint(err), says) {
-		t.Errorf("%s: %v, want %v, with %q", what, err, kind, says)
+		t.Errorf("%s: got error %v, want kind %v and a message that contains %q", what, err, kind, says)
 	}
 }
 

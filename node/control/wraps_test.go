@@ -32,7 +32,7 @@ func (w *world) enableMemberKeys() {
 	w.t.Helper()
 	must.Do(w.t, second(w.Provision.EnableFeature(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.EnableFeatureRequest{Name: feature.MemberKeys})))
-	w.eventually("the new layout", func() bool {
+	w.eventually("all groups use the member-keys layout", func() bool {
 		for _, a := range w.view().Keyring.Groups {
 			if len(state.RecipientGroupProto(a).Wraps) > 0 {
 				return false
@@ -57,7 +57,7 @@ func (w *world) addCopiesOf(j *joiner, count, regions int) (ids []string) {
 	for batch := range slices.Chunk(puts, store.MaxOps) {
 		w.commit(store.Txn{Puts: batch})
 	}
-	w.eventually("their membership", func() bool {
+	w.eventually("all new proxies are members of their three groups", func() bool {
 		k := w.view().Keyring
 		return !slices.ContainsFunc(ids, func(id string) bool { return len(k.GroupsOf(id)) != 3 })
 	})
@@ -73,7 +73,7 @@ func wrapsOfVersion(t store.Txn, group string, version uint32) bool {
 
 func (w *world) awaitNoUnusedWraps() {
 	w.t.Helper()
-	w.eventually("the deletion of unused wraps", func() bool {
+	w.eventually("all unused wrapped keys are deleted", func() bool {
 		w.clock.advance(time.Second)
 		return len(w.view().UnusedWraps()) == 0
 	})
@@ -93,7 +93,7 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 	record := w.written(state.RecipientGroupPath(keyring.GroupProxies))
 	late := w.joinedUpgraded("late")
 	if w.written(state.RecipientGroupPath(keyring.GroupProxies)) != record {
-		t.Error("a join writes the record that all members get")
+		t.Error("a join rewrote the group record that is sent to all members, want it unchanged")
 	}
 
 	wantWhole := func(when string, entries []store.Entry) {
@@ -105,7 +105,7 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 			must.Do(t, secrets.Check(v.Keyring, member))
 			for name, want := range values {
 				if got, err := member.Open(v.Keyring, keyring.GroupProxies, name); string(got) != string(want) {
-					t.Errorf("%s: %s does not read %s: %v", when, j.body.Name, name, err)
+					t.Errorf("%s: node %s does not decrypt secret %s to its value (error %v)", when, j.body.Name, name, err)
 				}
 			}
 		}
@@ -134,10 +134,10 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 	w.commit(store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, keyring.UserSecret("idp"))}})
 	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(before))))
 	if got := w.secret(w.firstNode, keyring.UserSecret("idp")); string(got) != "s3cret" {
-		t.Errorf("after a restore, the secret is %q", got)
+		t.Errorf("secret after the restore = %q, want \"s3cret\"", got)
 	}
 	if !slices.Contains(w.view().FeaturesInUse(), feature.MemberKeys) {
-		t.Error("the restore has ended the feature")
+		t.Error("member-keys is no longer in use after the restore, want it kept")
 	}
 }
 
@@ -153,7 +153,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	first, next, stays := w.joinedUpgraded("web-1"), w.joinedUpgraded("web-2"), w.joinedUpgraded("web-3")
 	successor := w.joinedUpgraded("ctl-2", iapmeshv1.Role_ROLE_CONTROL)
 	ids := w.addCopiesOf(stays, 520, 1)
-	w.eventually("ctl-2 in the group", func() bool { return w.opens(successor, group) })
+	w.eventually("ctl-2 is a member of the proxies' group", func() bool { return w.opens(successor, group) })
 	stolen, version := w.groupKey(first, group), w.view().Keyring.Groups[group].Version
 
 	// The first leader writes the wrapped keys for the next version, but fails before it switches the group to
@@ -172,7 +172,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	<-held
 	if !w.opens(stays, group) || !slices.ContainsFunc(w.view().UnusedWraps(),
 		func(p state.WrapPath) bool { return p.Group == group && p.Version == version+1 }) {
-		t.Error("the test is not in the middle of the rotation, or a member has no key there")
+		t.Error("want the rotation in progress, with wraps for the next version written and the remaining member still able to decrypt")
 	}
 	close(release)
 	stop()
@@ -204,18 +204,19 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	must.Do(t, w.setSecret("new", []byte("x")))
 	revoke.Do(func() {}) // synchronizes the read of exposed with its write
 	if exposed.Version() != version+1 || w.view().Keyring.Groups[group].Version != version+1 {
-		t.Fatalf("the second node has %v, and the group version %d", exposed, w.view().Keyring.Groups[group].Version)
+		t.Fatalf("the second revoked node holds key %v and the group has version %d, want both at the next version",
+			exposed, w.view().Keyring.Groups[group].Version)
 	}
 
 	if w.openedBy(stolen)+w.openedBy(exposed) > 0 || w.opens(first, group) || w.opens(next, group) {
-		t.Error("a revoked node opens secrets")
+		t.Error("a revoked node can still decrypt secrets or the group key")
 	}
 	w.wantReadable("at the end", stays, map[string][]byte{keyring.UserSecret("new"): []byte("x")})
 	for _, id := range []string{slices.Min(ids), slices.Max(ids)} {
 		must.Do(t, secrets.Check(w.view().Keyring, seal.Member{Node: id, Key: stays.sealing}))
 	}
 	if got := len(w.view().Keyring.Groups[group].Wraps); got != len(ids)+3 {
-		t.Errorf("%d wraps, want %d", got, len(ids)+3)
+		t.Errorf("the group has %d wrapped keys, want %d", got, len(ids)+3)
 	}
 	w.awaitNoUnusedWraps()
 }
@@ -266,13 +267,13 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
 	must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
 	if t.Logf("%d bytes", sent.Load()); sent.Load() > 3650 { // the budget is 4 KB, of which revisions and frames take about 300 bytes
-		t.Error("too many")
+		t.Errorf("a join sends %v bytes to each other proxy, want at most 3650", sent.Load())
 	}
 
 	e := state.PutKey(&used)
 	e.Value, used.RecentUses = state.ForFollowers(e.Key, e.Value), nil
 	if v, _ := state.Build([]store.Entry{e}, w.view().Revision); !reflect.DeepEqual(v.Keyring.Keys[used.ID], &used) {
-		t.Errorf("a follower has the key %+v", v.Keyring.Keys[used.ID])
+		t.Errorf("key as sent to a follower = %+v, want the stored key without RecentUses", v.Keyring.Keys[used.ID])
 	}
 }
 

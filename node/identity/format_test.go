@@ -27,7 +27,7 @@ func TestTheFirstFeatureRaisesTheVersion(t *testing.T) {
 	n := enroll(t)
 	check(t, n.RaiseFormat(nil))
 	if raw, version := n.file(t); version != 1 || bytes.Contains(raw, []byte("features")) {
-		t.Fatalf("without a feature in use: %s", raw)
+		t.Fatalf("node.json without a feature in use = %s, want version 1 and no features", raw)
 	}
 
 	check(t, n.RaiseFormat([]string{feature.Gate}))
@@ -36,7 +36,7 @@ func TestTheFirstFeatureRaisesTheVersion(t *testing.T) {
 	check(t, again.RaiseFormat(nil))
 	check(t, again.Enroll("n-1", "m-1", "mesh.test", n.FirstKey, identity.Contact{})) // writes the file again
 	if _, version := n.file(t); version != feature.Format {
-		t.Errorf("version %d, want %d", version, feature.Format)
+		t.Errorf("version of node.json = %d, want %d", version, feature.Format)
 	}
 }
 
@@ -51,10 +51,11 @@ func TestADirectoryOfANewerReleaseIsRefused(t *testing.T) {
 		_, err := identity.Open(t.Context(), n.config)
 		if err == nil || !strings.Contains(err.Error(), "written by a newer iapmesh") || !strings.Contains(err.Error(), says) ||
 			strings.Contains(err.Error(), "delete") {
-			t.Errorf("%s: %v", file, err)
+			t.Errorf("Open with node.json %s: got error %v, want one about a newer iapmesh that does not suggest deleting anything",
+				file, err)
 		}
 		if raw, _ := n.file(t); string(raw) != file {
-			t.Errorf("node.json was changed to %s", raw)
+			t.Errorf("node.json was changed to %s, want it untouched", raw)
 		}
 	}
 }

@@ -112,21 +112,21 @@ func TestThePresentedChainFollowsTheAuthorities(t *testing.T) {
 	before := n.presented.Certificate()
 	check(t, n.FollowAuthorities(n.presented, n.view()))
 	if n.presented.Certificate() != before {
-		t.Error("the node presents another chain, but no authority changed")
+		t.Error("the presented chain changed although no CA changed")
 	}
 
 	next := n.prepareAuthority(t)
 	pin := keyring.Pin(next.Certificate)
 	if verifies(t, n.presented.Certificate(), pin) {
-		t.Fatal("the chain leads to the new root already")
+		t.Fatal("the chain verifies against the new root before FollowAuthorities was called")
 	}
 	check(t, n.FollowAuthorities(n.presented, n.view()))
 
 	if !verifies(t, n.presented.Certificate(), pin) || !n.presented.Certificate().Leaf.Equal(before.Leaf) {
-		t.Error("the chain of the old certificate does not lead to the new root")
+		t.Error("after FollowAuthorities, want the same leaf certificate with a chain that verifies against the new root")
 	}
 	if bundle, err := n.Bundle(); err != nil || !bundle.Roots.Equal(n.view().Roots()) {
-		t.Errorf("the node trusts other certificates than the roots: %v", err)
+		t.Errorf("the trust bundle differs from the mesh's roots (error %v)", err)
 	}
 
 	again, err := identity.Read(t.Context(), n.config.Directory)
@@ -134,7 +134,7 @@ func TestThePresentedChainFollowsTheAuthorities(t *testing.T) {
 	stored, err := again.Present()
 	check(t, err)
 	if !slices.EqualFunc(stored.Certificate().Certificate, n.presented.Certificate().Certificate, slices.Equal) {
-		t.Error("the new chain was not stored")
+		t.Error("the chain read from disk differs from the presented chain, want the new chain stored")
 	}
 }
 
@@ -148,24 +148,24 @@ func TestARenewedCertificateIsPresented(t *testing.T) {
 
 	for serial, a := range n.authorities {
 		if !verifies(t, n.presented.Certificate(), keyring.Pin(a.Certificate)) {
-			t.Errorf("the chain does not lead to authority %s", serial)
+			t.Errorf("the renewed chain does not verify against CA %s", serial)
 		}
 	}
 	if key, ok := n.presented.Certificate().PrivateKey.(ed25519.PrivateKey); !ok || !key.Equal(n.NodeKey()) {
-		t.Error("the node presents another key")
+		t.Error("the presented private key is not the node's key")
 	}
 
 	presented := n.presented.Certificate()
 	// If the view lacks the certificate's issuer, the chain is kept until the next renewal replaces it.
 	check(t, n.FollowAuthorities(n.presented, enroll(t).view()))
 	if n.presented.Certificate() != presented {
-		t.Error("a view without the issuer changed the chain")
+		t.Error("a view without the issuer changed the presented chain, want it unchanged")
 	}
 
 	for name, chain := range map[string][][]byte{"not a certificate": {[]byte("x")},
 		"too many": slices.Repeat([][]byte{leaf.Raw}, keyring.MaxChain)} {
 		if err := n.Renewed(n.presented, leaf.Raw, chain); err == nil || n.presented.Certificate() != presented {
-			t.Errorf("%s: the chain was accepted", name)
+			t.Errorf("%s: Renewed accepted the invalid chain, want an error and no change", name)
 		}
 	}
 }
@@ -194,12 +194,12 @@ func TestADataDirectoryBelongsToOneNode(t *testing.T) {
 				check(t, err)
 				if !id.NodeKey().Equal(n.NodeKey()) || !id.Enrolled() || id.NodeID != "n-1" || id.MeshID != "m-1" ||
 					!slices.Equal(id.ControlNodes(), n.ControlNodes()) {
-					t.Errorf("another identity: %+v", id.Public)
+					t.Errorf("reopened identity = %+v, want the enrolled node's key, IDs and control nodes", id.Public)
 				}
 				return
 			}
 			if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), change.want) {
-				t.Errorf("error %v, want Invalid with %q", err, change.want)
+				t.Errorf("Open: got error %v, want Invalid with %q", err, change.want)
 			}
 		})
 	}
@@ -209,9 +209,9 @@ func TestADataDirectoryWithoutANode(t *testing.T) {
 	t.Parallel()
 	dir := seal.Directory{Path: t.TempDir()}
 	if _, err := identity.Read(t.Context(), dir); !fault.Is(err, fault.NotFound) {
-		t.Errorf("error %v, want NotFound", err)
+		t.Errorf("Read: got error %v, want NotFound", err)
 	}
 	if files, err := os.ReadDir(dir.Path); err != nil || len(files) > 0 {
-		t.Errorf("reading left %v, %v", files, err)
+		t.Errorf("directory contents after Read = %v, %v; want it still empty", files, err)
 	}
 }

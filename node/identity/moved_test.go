@@ -22,7 +22,7 @@ func TestOpenSavesTheNewPathOfAMovedDirectory(t *testing.T) {
 	must.Do(t, os.Rename(before, after))
 	c.Directory.Path = after
 	if !must.Get(identity.Open(t.Context(), c)).NodeKey().Equal(key) {
-		t.Error("the moved directory has another identity")
+		t.Error("the node key changed after the directory was moved")
 	}
 
 	stored := string(must.Get(os.ReadFile(filepath.Join(after, seal.FileName))))

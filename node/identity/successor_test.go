@@ -31,7 +31,8 @@ func TestReplaceGoesOnAfterACrash(t *testing.T) {
 	check(err)
 	check(identity.Replace(dir.Path, "replica"))
 	if again, err := old.Successor(); err != nil || !again.NodeKey().Equal(next.NodeKey()) {
-		t.Fatalf("a successor that has not joined was not kept: %v", err)
+		t.Fatalf("Successor returned a different key (error %v), want the successor that has not joined yet to be kept",
+			err)
 	}
 	check(next.Enroll("n-new", "m", "mesh.test", revision.Revision{}, identity.Contact{}))
 
@@ -50,18 +51,19 @@ func TestReplaceGoesOnAfterACrash(t *testing.T) {
 	check(err)
 	dirs, err := now.FormerDirs()
 	if err != nil || len(dirs) != 1 || now.NodeID != "n-new" || !now.NodeKey().Equal(next.NodeKey()) {
-		t.Fatalf("it is %s, and has set aside %v: %v", now.NodeID, dirs, err)
+		t.Fatalf("node ID = %s, former directories = %v, error = %v; want n-new with the successor's key, and one former directory",
+			now.NodeID, dirs, err)
 	}
 
 	former, err := now.ReadOther(dirs[0])
 	if err != nil || former.NodeID != "n-old" || !former.NodeKey().Equal(old.NodeKey()) {
-		t.Errorf("the former identity is lost: %v", err)
+		t.Errorf("the former directory does not hold the identity n-old (error %v)", err)
 	}
 
 	for path, want := range map[string]bool{filepath.Join(dirs[0], "1.segment"): true, old.Path("replica"): true,
 		old.Path("spool/1.segment"): false, old.Path("replica/log"): false, old.Path("successor"): false} {
 		if _, err := os.Stat(path); (err == nil) != want {
-			t.Errorf("%s: %v", path, err)
+			t.Errorf("Stat(%s) = %v, want the path to exist: %v", path, err, want)
 		}
 	}
 }

@@ -29,7 +29,8 @@ func TestSigningOutSignsOutAtTheProviderToo(t *testing.T) {
 	at, err := url.Parse(next(page))
 	if err != nil || !strings.HasPrefix(at.String(), mesh.idps["dev"].server.URL+"/end_session?") ||
 		at.Query().Get("id_token_hint") == "" {
-		t.Fatalf("leads to %s: %v", at, err)
+		t.Fatalf("the sign-out page redirects to %s (parse error %v), want the provider's /end_session with an id_token_hint",
+			at, err)
 	}
 
 	page = u.get(at.String())
@@ -37,11 +38,12 @@ func TestSigningOutSignsOutAtTheProviderToo(t *testing.T) {
 	mesh.refused(page, http.StatusOK, "Applications may keep their own sessions")
 	mesh.refused(page, http.StatusOK, "signed out of dev, too")
 	if got := page.Request.URL.Host; got != "auth.localhost:"+mesh.port("eu") {
-		t.Errorf("arrived at %s", page.Request.URL)
+		t.Errorf("the sign-out ended at %s, want the sign-in host", page.Request.URL)
 	}
 
 	if page := u.get(mesh.url("eu", "billing", "/")); page.Request.URL.Path != "/login" {
-		t.Errorf("the next person is at %s: %d", page.Request.URL, page.StatusCode)
+		t.Errorf("the next visit ended at %s with status %d, want the provider's /login page",
+			page.Request.URL, page.StatusCode)
 	}
 }
 
@@ -81,12 +83,13 @@ func TestALongIDTokenIsTheHintAtSignOut(t *testing.T) {
 		}
 
 		if got := body(t, page); got != method+" "+issued.Load().(string) {
-			t.Errorf("%d groups: the provider gets %.200s", groups, got)
+			t.Errorf("with %d groups, the provider's sign-out endpoint received %.200s, want a %v request with the whole ID token",
+				groups, got, method)
 		}
 
 		for _, c := range u.Client.Jar.Cookies(mesh.address("auth", signOutPath+"/complete")) {
 			if strings.Contains(c.Name, "id_token") {
-				t.Errorf("cookie %s is left", c.Name)
+				t.Errorf("cookie %s remains after sign-out, want no ID token cookies", c.Name)
 			}
 		}
 	}
@@ -123,7 +126,7 @@ func TestTheNextPersonChoosesTheAccount(t *testing.T) {
 			page := u.signOut("billing")
 			mesh.refused(page, http.StatusOK, "You are still signed in at dev")
 			if to := next(page); to != "" {
-				t.Errorf("leads on to %s", to)
+				t.Errorf("the sign-out page redirects to %s, want no redirect", to)
 			}
 
 			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
@@ -137,7 +140,7 @@ func TestTheNextPersonChoosesTheAccount(t *testing.T) {
 				got = append(got, p)
 			}
 			if want := slices.Concat([]string{""}, test.want, []string{""}); !slices.Equal(got, want) {
-				t.Errorf("asked with %q, want %q", got, want)
+				t.Errorf("prompt values sent to the provider = %q, want %q", got, want)
 			}
 		})
 	}
@@ -164,7 +167,7 @@ func TestACancelledChoiceIsAskedAgain(t *testing.T) {
 		got = append(got, p)
 	}
 	if !slices.Equal(got, []string{"", "select_account", "select_account"}) {
-		t.Errorf("asked with %q", got)
+		t.Errorf("prompt values sent to the provider = %q, want none at first, then select_account twice", got)
 	}
 }
 
@@ -183,7 +186,7 @@ func TestASignOutThatNeverReachesTheSignInHostCounts(t *testing.T) {
 
 	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
 	if first, second := <-e.prompts, <-e.prompts; first != "" || second != "select_account" {
-		t.Errorf("asked with %q, then %q", first, second)
+		t.Errorf("prompt values sent to the provider = %q, then %q; want none, then select_account", first, second)
 	}
 }
 
@@ -196,7 +199,8 @@ func TestAnotherAccountCanBeUsedInstead(t *testing.T) {
 
 	page := u.get(mesh.url("eu", "billing", "/.iapmesh/sign_in?account=other&rd=/x%3Fy%3Dz"))
 	if page.Request.URL.Path != "/login" {
-		t.Fatalf("at %s: %d", page.Request.URL, page.StatusCode)
+		t.Fatalf("switching accounts ended at %s with status %d, want the provider's /login page",
+			page.Request.URL, page.StatusCode)
 	}
 
 	page, err := u.submit(page, mallory)
@@ -204,24 +208,25 @@ func TestAnotherAccountCanBeUsedInstead(t *testing.T) {
 		t.Fatal(err)
 	}
 	if g := mesh.greeted(page); g.Email != mallory || g.URI != "/x?y=z" || g.Session == first.Session {
-		t.Errorf("greeted as %+v", g)
+		t.Errorf("identity after the switch = %+v, want mallory in a new session at /x?y=z", g)
 	}
 	if g := mesh.greeted(u.get(mesh.url("eu", "wiki", "/"))); g.Email != mallory {
-		t.Errorf("another host goes on with %+v", g)
+		t.Errorf("identity on another host after the switch = %+v, want mallory", g)
 	}
 
 	// Users can also switch accounts from the portal, and from the error page after the provider denies
 	// access.
 	if page := u.get(mesh.url("eu", "auth",
 		"/.iapmesh/sign_in?account=other&provider=dev")); page.Request.URL.Path != "/login" {
-		t.Errorf("from the portal: at %s: %d", page.Request.URL, page.StatusCode)
+		t.Errorf("switching accounts from the portal ended at %s with status %d, want the provider's /login page",
+			page.Request.URL, page.StatusCode)
 	}
 
 	v := mesh.user()
 	refusal := v.get(with(t, v.callbackURL(mesh.url("eu", "billing", "/x"), ana), "error", "access_denied"))
 	if got := links(t, refusal); !slices.Contains(got,
 		mesh.url("eu", "billing", "/.iapmesh/sign_in?account=other&rd=%2Fx")) {
-		t.Errorf("links of a refusal: %q", got)
+		t.Errorf("links on the access_denied page = %q, want one that switches accounts", got)
 	}
 }
 
@@ -245,12 +250,13 @@ func TestNobodyIsSignedOutAtTheProviderFromOutside(t *testing.T) {
 		page := u.get(link)
 		mesh.refused(page, http.StatusOK, "You may still be signed in at dev")
 		if to := next(page); to != "" {
-			t.Errorf("a link of another site leads on to %s", to)
+			t.Errorf("a sign-out link from another site redirects to %s, want no redirect", to)
 		}
 	}
 
 	if page := u.signOut("auth"); !strings.Contains(next(page), "/end_session?") {
-		t.Errorf("their own sign-out leads to %q: %s", next(page), body(t, page))
+		t.Errorf("the user's own sign-out redirects to %q, want the provider's /end_session; page: %s",
+			next(page), body(t, page))
 	}
 }
 
@@ -273,6 +279,6 @@ func TestSigningOutAtTheSignInHostEndsSessionsThatOutliveItsOwn(t *testing.T) {
 	u.signOut("auth")
 	u.stopAt("/.iapmesh/sign_in")
 	if page := u.get(mesh.url("eu", "wiki", "/")); page.StatusCode != http.StatusFound {
-		t.Errorf("wiki still answers %d", page.StatusCode)
+		t.Errorf("status of wiki after the sign-out = %d, want 302", page.StatusCode)
 	}
 }

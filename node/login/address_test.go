@@ -21,7 +21,8 @@ func addressOf(begin string, size int) string {
 func (u *user) staysShort(target string) {
 	u.steer = func(to *url.URL) error {
 		if uri := to.RequestURI(); uri != target && len(uri) > 4000 || len(to.Query().Get("state")) > 1000 {
-			u.mesh.t.Errorf("%s has %d bytes", to.Path, len(uri))
+			u.mesh.t.Errorf("the redirect to %s has a URI of %d bytes, want at most 4000, with a state of at most 1000",
+				to.Path, len(uri))
 		}
 		return nil
 	}
@@ -44,10 +45,11 @@ func TestLongAddressesSurviveTheSignIn(t *testing.T) {
 				u := mesh.user()
 				u.staysShort(uri)
 				if g := mesh.greeted(u.signIn(mesh.url("eu", host, uri), ana)); g.URI != uri {
-					t.Errorf("%.20s of %d bytes: arrived at %.50s", uri, len(uri), g.URI)
+					t.Errorf("sign-in for %.20s (%d bytes) ended at %.50s, want the original URI", uri, len(uri), g.URI)
 				}
 				if host == "billing.mesh" && !u.has("wiki.mesh") {
-					t.Errorf("%.20s of %d bytes: the other host of the list was left out", uri, len(uri))
+					t.Errorf("sign-in for %.20s (%d bytes) gave no session on wiki.mesh, want one for the other listed host too",
+						uri, len(uri))
 				}
 			}
 		})
@@ -59,7 +61,7 @@ func TestALongAddressSurvivesSAML(t *testing.T) {
 	mesh := newTestMesh(t)
 	p, u, uri := mesh.samlProvider(""), mesh.user(), addressOf("/a?q=", 8000)
 	if g := mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", uri)), nil)); g.URI != uri {
-		t.Errorf("arrived at %.50s", g.URI)
+		t.Errorf("the sign-in ended at %.50s, want the original 8000-byte URI", g.URI)
 	}
 }
 
@@ -75,7 +77,7 @@ func TestTabsWithLongAddressesArrive(t *testing.T) {
 	}
 
 	if got := u.Client.Jar.Cookies(mesh.address("billing", "/a")); len(got) != 1 {
-		t.Errorf("each request has %d cookies, want only that of the state", len(got))
+		t.Errorf("a request to the application carries %d cookies, want only the state cookie", len(got))
 	}
 
 	for uri, tab := range tabs {
@@ -84,7 +86,7 @@ func TestTabsWithLongAddressesArrive(t *testing.T) {
 			t.Fatal(err)
 		}
 		if g := mesh.greeted(page); g.URI != uri {
-			t.Errorf("%d bytes: arrived at %.50s", len(uri), g.URI)
+			t.Errorf("the tab with a URI of %d bytes ended at %.50s, want its original URI", len(uri), g.URI)
 		}
 	}
 }
@@ -101,6 +103,6 @@ func TestAPageSaysThatAnAddressIsTooLongOrLost(t *testing.T) {
 
 	page := mesh.user().get(mesh.url("eu", "billing", "/.iapmesh/return/"+strings.Repeat("A", 22)))
 	if page.StatusCode != http.StatusNotFound || !strings.Contains(body(t, page), "Open your link again") {
-		t.Errorf("without the cookies: %s", page.Status)
+		t.Errorf("return link without its cookies: status = %s, want 404 with \"Open your link again\"", page.Status)
 	}
 }

@@ -32,7 +32,7 @@ func TestRevokedSessionIsAttributedAtSignInAndTokenRenewal(t *testing.T) {
 		offline.ParamStatement: {term.Statement},
 		offline.ParamSignature: {offline.Sign(term.Key, "billing.localhost", secret)}}, new(login.HostToken))
 	if status == http.StatusOK {
-		t.Fatal("the revoked session got a token")
+		t.Fatal("token request for the revoked session: status = 200, want a refusal")
 	}
 
 	var hosts []string
@@ -44,6 +44,6 @@ func TestRevokedSessionIsAttributedAtSignInAndTokenRenewal(t *testing.T) {
 		}
 	}
 	if want := []string{"auth.localhost", "billing.localhost"}; !slices.Equal(hosts, want) {
-		t.Errorf("refusals name the user at %q, want %q: %+v", hosts, want, mesh.failures.all())
+		t.Errorf("hosts whose denial records name the user = %q, want %q; records: %+v", hosts, want, mesh.failures.all())
 	}
 }

@@ -50,7 +50,7 @@ func (u *user) ticketFor(begun string) string {
 	defer u.goOn()
 	location, err := u.get(begun).Location()
 	if err != nil || location.Path != handoffPath {
-		u.mesh.t.Fatalf("no ticket: %v %v", location, err)
+		u.mesh.t.Fatalf("redirect location = %v (error %v), want a hand-off URL with a ticket", location, err)
 	}
 	return location.String()
 }
@@ -75,7 +75,7 @@ func (mesh *testMesh) aScriptSeesATicket(host string) {
 	t := mesh.t
 	victim, thief := mesh.user(), mesh.user()
 	if g := mesh.greeted(victim.signIn(mesh.url("eu", host, "/"), ana)); g.Email != ana {
-		t.Fatalf("greeted as %+v", g)
+		t.Fatalf("the victim is signed in as %+v, want ana", g)
 	}
 
 	ticket := victim.ticketFor(thief.begun(mesh.url("eu", host, "/")))
@@ -88,7 +88,7 @@ func (mesh *testMesh) aScriptSeesATicket(host string) {
 		at.Host = host + ".localhost:" + mesh.port(region)
 		mesh.refused(thief.get(at.String()), http.StatusBadRequest, "cannot be completed")
 		if _, has := thief.Cookie(at.String(), session.CookieName); has {
-			t.Fatalf("the thief has a session in %s", region)
+			t.Fatalf("the thief got a session in region %s, want none", region)
 		}
 	}
 
@@ -96,11 +96,11 @@ func (mesh *testMesh) aScriptSeesATicket(host string) {
 	// in as themselves.
 	state, _ := thief.Cookie(mesh.url("eu", host, "/"), stateCookie)
 	if state == nil {
-		t.Fatal("the thief's browser has no state cookie: the test shows nothing")
+		t.Fatal("the thief's browser has no state cookie, which the rest of the test needs")
 	}
 	victim.keep(mesh.url("eu", host, "/"), stateCookie, state.Value)
 	if g := mesh.greeted(victim.get(thief.begun(mesh.url("eu", host, "/")))); g.Email != ana {
-		t.Errorf("greeted as %+v", g)
+		t.Errorf("with the attacker's state cookie, the victim is signed in as %+v, want ana", g)
 	}
 }
 
@@ -152,11 +152,12 @@ func TestNoPageIsShownUnderTheAddressOfATicket(t *testing.T) {
 
 			page := u.get(test.spoil(mesh, u, u.ticketURL(mesh.url("eu", "billing", "/x?y=z"), ana)))
 			if page.Request.URL.Query().Has("ticket") || page.StatusCode != test.status {
-				t.Errorf("%d at %s: %s", page.StatusCode, page.Request.URL, body(t, page))
+				t.Errorf("got status %d at %s, want %v at a URL without the ticket; page: %s",
+					page.StatusCode, page.Request.URL, test.status, body(t, page))
 			}
 			if h := page.Header; h.Get("Cross-Origin-Opener-Policy") != "same-origin" ||
 				h.Get("X-Frame-Options") != "DENY" {
-				t.Errorf("header %v", h)
+				t.Errorf("response headers = %v, want Cross-Origin-Opener-Policy: same-origin and X-Frame-Options: DENY", h)
 			}
 		})
 	}
@@ -175,11 +176,11 @@ func TestAPageWithoutATicketLeadsNowhereElse(t *testing.T) {
 	} {
 		page := mesh.user().get(mesh.url("eu", "billing", handoffPath+query))
 		if got := links(t, page); len(got) == 0 || got[0] != want {
-			t.Errorf("%s leads to %q, want %s", query, got, want)
+			t.Errorf("links on the hand-off page with query %s = %q, want %s first", query, got, want)
 		}
 	}
 
 	if log := mesh.regions["eu"].log.String(); log != "" {
-		t.Errorf("strangers fill the log: %s", log)
+		t.Errorf("unauthenticated requests were logged, want an empty log: %s", log)
 	}
 }

@@ -15,7 +15,8 @@ func FuzzSealed(f *testing.F) {
 	mesh := newTestMesh(f)
 	f.Fuzz(func(t *testing.T, context, text string) {
 		if opened, err := mesh.regions["eu"].login.OpenAll(mesh.views.Load(), context, text); err != nil || opened {
-			t.Errorf("%q opened as something that this mesh sealed: %v", text, err)
+			t.Errorf("OpenAll(%q) decrypted the text or failed (error %v), want arbitrary text rejected without an error",
+				text, err)
 		}
 	})
 }
@@ -39,7 +40,7 @@ func FuzzUnpack(f *testing.F) {
 			t.Fatal(err)
 		}
 		if back, err := login.Unpack(again); err != nil || back != token {
-			t.Errorf("%q came back as %q: %v", token, back, err)
+			t.Errorf("Pack and Unpack turned %q into %q (error %v), want it unchanged", token, back, err)
 		}
 	})
 }

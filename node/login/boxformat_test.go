@@ -23,6 +23,6 @@ func TestAReleasedTicketOpens(t *testing.T) {
 		t.Fatal(err)
 	}
 	if plain, err := b.open(sealedTicket, "app.example.com", sealed); err != nil || string(plain) != "a ticket" {
-		t.Errorf("opened %q: %v", plain, err)
+		t.Errorf("open = %q, %v, want \"a ticket\"", plain, err)
 	}
 }

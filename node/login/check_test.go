@@ -42,7 +42,7 @@ func TestAnAdministratorIsToldWhatKeepsUsersFromSigningIn(t *testing.T) {
 			hosts := []string{test.host + ":1", test.host + ":" + mesh.port("eu")}
 			got := strings.Join(login.Check(t.Context(), mesh.config.Providers["dev"], hosts), "\n")
 			if !strings.Contains(got, test.want) || test.want == "" && got != "" {
-				t.Errorf("%q, want %q", got, test.want)
+				t.Errorf("Check warnings = %q, want them to contain %q (none if that is empty)", got, test.want)
 			}
 		})
 	}
@@ -65,6 +65,6 @@ func TestAProviderThatDoesNotAnswerIsNotWaitedFor(t *testing.T) {
 		cancel()
 	}()
 	if got := login.Check(ctx, mesh.config.Providers["dev"], nil); len(got) != 1 {
-		t.Errorf("%q", got)
+		t.Errorf("Check warnings = %q, want exactly one", got)
 	}
 }

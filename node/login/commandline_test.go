@@ -45,7 +45,7 @@ func (u *user) confirmation(verifier string) (*http.Response, dev.Form) {
 	u.mesh.refused(page, http.StatusOK, ana)
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		u.mesh.t.Fatalf("%s: %d forms: %v", page.Request.URL, len(forms), err)
+		u.mesh.t.Fatalf("confirmation page %s has %d forms (error %v), want 1", page.Request.URL, len(forms), err)
 	}
 	return page, forms[0]
 }
@@ -57,7 +57,7 @@ func (u *user) programCode(verifier string) url.Values {
 	page, form := u.confirmation(verifier)
 	if policy := page.Header.Get("Content-Security-Policy"); !strings.Contains(policy,
 		"form-action 'self' http://127.0.0.1:"+programPort+";") {
-		u.mesh.t.Errorf("policy %q: a browser would not go to the program", policy)
+		u.mesh.t.Errorf("Content-Security-Policy = %q, want form-action to allow the CLI's loopback address", policy)
 	}
 
 	u.stopAt("/")
@@ -69,7 +69,8 @@ func (u *user) programCode(verifier string) url.Values {
 
 	to, err := page.Location()
 	if err != nil || to.Host != "127.0.0.1:"+programPort || to.Scheme != "http" {
-		u.mesh.t.Fatalf("%s leads to %v: %v", page.Status, to, err)
+		u.mesh.t.Fatalf("the confirmation returned %s with location %v (error %v), want a redirect to the CLI's loopback address",
+			page.Status, to, err)
 	}
 	return to.Query()
 }
@@ -108,7 +109,7 @@ func TestACommandLineUsesTheSignInOfTheBrowser(t *testing.T) {
 	verifier := oauth2.GenerateVerifier()
 	brought := u.programCode(verifier)
 	if brought.Get("state") != programState || brought.Get("host") != "auth.localhost:"+mesh.port("eu") {
-		t.Errorf("the browser brings %v", brought)
+		t.Errorf("parameters delivered to the CLI = %v, want the CLI's state and the sign-in host", brought)
 	}
 
 	own, _ := u.Cookie(mesh.url("eu", "auth", "/"), session.RenewalCookie)
@@ -116,7 +117,8 @@ func TestACommandLineUsesTheSignInOfTheBrowser(t *testing.T) {
 	status := mesh.post("us", "auth", login.PathCode, url.Values{"code": {brought.Get("code")},
 		"verifier": {verifier}}, &key) // any node can redeem the code
 	if status != http.StatusOK || key.Session+"."+key.Key != own.Value {
-		t.Fatalf("the code was answered with %d", status)
+		t.Fatalf("redeeming the code: status = %d, want 200 with the session and key from the browser's renewal cookie",
+			status)
 	}
 
 	for host, want := range map[string]int{"billing": http.StatusOK, "wiki.docs": http.StatusOK,
@@ -125,7 +127,7 @@ func TestACommandLineUsesTheSignInOfTheBrowser(t *testing.T) {
 		status = mesh.post("eu", host, login.PathToken, url.Values{"session": {key.Session},
 			"secret": {signins.RenewalSecret(key.Key, host+".localhost")}}, &token)
 		if status != want {
-			t.Errorf("%s: %d, want %d", host, status, want)
+			t.Errorf("token request at host %s: status = %d, want %d", host, status, want)
 		}
 		if want != http.StatusOK {
 			continue
@@ -134,13 +136,14 @@ func TestACommandLineUsesTheSignInOfTheBrowser(t *testing.T) {
 		s, err := session.NewVerifier(session.Config{Now: mesh.now}).Identify(mesh.views.Load(), token.Token)
 		if err != nil || s.ID != key.Session || s.Host != host+".localhost" || s.Identity.Subject != "dev/ana" ||
 			!token.Expires.Equal(s.Expires) {
-			t.Errorf("the token for %s is of %+v: %v", host, s, err)
+			t.Errorf("the token for host %s identifies session %+v (error %v), want ana's CLI session for that host, with the same expiry",
+				host, s, err)
 		}
 	}
 
 	records := mesh.auditLog.all()
 	if last := records[len(records)-1]; last.Detail["by"] != "command line" || last.Actor.SessionID != key.Session {
-		t.Errorf("record %+v", last)
+		t.Errorf("last audit record = %+v, want a sign-in by \"command line\" for the CLI's session", last)
 	}
 }
 
@@ -176,14 +179,14 @@ func TestACodeCountsOnceForTheProgramThatAskedForIt(t *testing.T) {
 		{"used twice", "auth", code, verifier, http.StatusUnauthorized},
 	} {
 		if got := redeem(tc.host, tc.code, tc.verifier); got != tc.want {
-			t.Errorf("%s: %d, want %d", tc.name, got, tc.want)
+			t.Errorf("redeeming the code (%s): status = %d, want %d", tc.name, got, tc.want)
 		}
 	}
 
 	late := mesh.user().programCode(verifier).Get("code")
 	mesh.clock.Add(61)
 	if got := redeem("auth", late, verifier); got != http.StatusUnauthorized {
-		t.Errorf("after a minute: %d", got)
+		t.Errorf("redeeming the code after 61s: status = %d, want 401", got)
 	}
 }
 
@@ -203,7 +206,7 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 			oauth2.S256ChallengeFromVerifier(verifier)))
 		forms, err := dev.Forms(page)
 		if err != nil || len(forms) != 1 {
-			t.Fatalf("%d forms: %v", len(forms), err)
+			t.Fatalf("the confirmation page has %d forms (error %v), want 1", len(forms), err)
 		}
 		if page, err = u.Submit(t.Context(), page, forms[0], nil); err != nil {
 			t.Fatal(err)
@@ -213,7 +216,7 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 		_, text, _ := strings.Cut(body(t, page), `<code id="copy">`)
 		text, _, _ = strings.Cut(text, "</code>")
 		if len(text) > 250 {
-			t.Errorf("a code of %d characters is long to copy", len(text))
+			t.Errorf("the code has %d characters, want at most 250 so that it is easy to copy", len(text))
 		}
 		code, host, _ = strings.Cut(text, "@")
 		return code, host
@@ -226,7 +229,7 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 
 	code, host := show()
 	if host != "auth.localhost:"+mesh.port("eu") {
-		t.Errorf("the code is for %s", host)
+		t.Errorf("the code names the host %s, want the sign-in host", host)
 	}
 
 	mesh.clock.Add(170)
@@ -239,7 +242,7 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 		{"used twice", verifier, http.StatusUnauthorized},
 	} {
 		if got := redeem(code, tc.verifier); got != tc.want {
-			t.Errorf("%s: %d, want %d", tc.name, got, tc.want)
+			t.Errorf("redeeming the code (%s): status = %d, want %d", tc.name, got, tc.want)
 		}
 	}
 
@@ -247,7 +250,7 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 	code, _ = show()
 	mesh.clock.Add(181)
 	if got := redeem(code, verifier); got != http.StatusUnauthorized {
-		t.Errorf("after three minutes: %d", got)
+		t.Errorf("redeeming the code after 181s: status = %d, want 401", got)
 	}
 }
 
@@ -278,7 +281,8 @@ func TestOnlyTheUserAdmitsACommandLine(t *testing.T) {
 		}
 		resp.Body.Close()
 		if resp.StatusCode != http.StatusForbidden || resp.Header.Get("Location") != "" {
-			t.Errorf("%s: %s, to %q", name, resp.Status, resp.Header.Get("Location"))
+			t.Errorf("confirmation from %s: got %s with Location %q, want 403 without a redirect",
+				name, resp.Status, resp.Header.Get("Location"))
 		}
 	}
 
@@ -292,7 +296,7 @@ func TestOnlyTheUserAdmitsACommandLine(t *testing.T) {
 		"no state":          strings.Replace(commandLinePath(challenge), programState, "", 1),
 	} {
 		if page := u.get(mesh.url("eu", "auth", path)); page.StatusCode != http.StatusBadRequest {
-			t.Errorf("%s: %s", name, page.Status)
+			t.Errorf("CLI sign-in URL with %s: status = %s, want 400", name, page.Status)
 		}
 	}
 }
@@ -316,7 +320,7 @@ func TestNoCookieGetsAToken(t *testing.T) {
 	}
 	resp.Body.Close()
 	if resp.StatusCode != http.StatusBadRequest {
-		t.Errorf("a script of the application gets %s", resp.Status)
+		t.Errorf("same-origin token request with only cookies: status = %s, want 400", resp.Status)
 	}
 }
 
@@ -330,7 +334,8 @@ func TestAProgramLearnsThatASignOutDidNotReachAllRegions(t *testing.T) {
 		mesh.ended.noLeader.Store(noLeader)
 		u.stopAt(signOutPath + "/complete")
 		if got := u.signOut("billing").Header.Get(page.ResponseHeader) == login.SignedOutHere; got != noLeader {
-			t.Errorf("without a leader: %v, said: %v", noLeader, got)
+			t.Errorf("leader unavailable = %v, but response header reports a local-only sign-out = %v, want them equal",
+				noLeader, got)
 		}
 	}
 }

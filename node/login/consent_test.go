@@ -86,13 +86,14 @@ func TestConsent(t *testing.T) {
 	mesh.addMCP("dev", "")
 	mesh.refused(u.get(start), http.StatusForbidden, "mcp.metadata_hosts")
 	if why := mesh.failures.all()[0].Reason; !strings.Contains(why, client) || !strings.Contains(why, clientCallback) {
-		t.Errorf("the record does not say what an administrator would have to list: %s", why)
+		t.Errorf("denial reason = %s, want it to name the client ID and redirect URI that an administrator would have to allow",
+			why)
 	}
 
 	listed := "metadata_hosts: ['" + documents.Listener.Addr().String() + "']"
 	mesh.addMCP("dev", listed)
 	if u.get(start); fetched.Load() != 0 {
-		t.Error("a stranger has made the node fetch a document")
+		t.Error("an unauthenticated request made the node fetch the client metadata document, want no fetch before sign-in")
 	}
 
 	// The route accepts only one of the two providers, so no provider chooser is shown.
@@ -102,7 +103,8 @@ func TestConsent(t *testing.T) {
 	}
 	if page.Request.URL.Hostname() != "auth.localhost" || page.Header.Get("X-Frame-Options") != "DENY" ||
 		!strings.Contains(page.Header.Get("Content-Security-Policy"), "frame-ancestors 'none'") {
-		t.Errorf("the page at %s may be framed or scripted: %v", page.Request.URL.Host, page.Header)
+		t.Errorf("the consent page is served by %s with headers %v, want the sign-in host, with framing forbidden",
+			page.Request.URL.Host, page.Header)
 	}
 
 	mesh.refused(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again") // the leader is unavailable
@@ -125,11 +127,13 @@ func TestConsent(t *testing.T) {
 		got, records := to.Query(), mesh.auditLog.all()
 		if code = got.Get("code"); got.Get("error") != test.refusal || (code == "") == (test.refusal == "") ||
 			got.Get("state") != state || got.Get("iss") != mesh.url("eu", "billing", "") {
-			t.Errorf("%s: the client gets %s", test.answer, to)
+			t.Errorf("answer %s redirects the client to %s, want a code or access_denied to match the answer, plus state and iss",
+				test.answer, to)
 		}
 		if r := records[len(records)-1]; r.Decision != test.decision || r.Detail["by"] != "mcp consent" ||
 			r.Detail["client"] != client || r.Route != "tickets" || r.Actor.Email != ana {
-			t.Errorf("%s: recorded as %+v", test.answer, r)
+			t.Errorf("audit record of answer %s = %+v, want an \"mcp consent\" record with that decision, the client, the route and ana",
+				test.answer, r)
 		}
 	}
 
@@ -137,7 +141,7 @@ func TestConsent(t *testing.T) {
 		t.Helper()
 		if got := mesh.post("us", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
 			"client_id": {client}, "code": {code}, "code_verifier": {verifier}}, &struct{}{}); got != want {
-			t.Errorf("%s: %d, want %d", what, got, want)
+			t.Errorf("token request (%s): status = %d, want %d", what, got, want)
 		}
 	}
 
@@ -158,7 +162,7 @@ func TestConsent(t *testing.T) {
 		status = mesh.post("us", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
 			"client_id": {client}, "code": {says + ".forged"}, "code_verifier": {verifier}}, &struct{}{})
 		if tries > 100 {
-			t.Fatal("one address can make the leader check any number of tokens")
+			t.Fatal("more than 100 forged tokens from one address were checked, want status 429")
 		}
 	}
 
@@ -172,7 +176,7 @@ func TestConsent(t *testing.T) {
 		}
 		if got := mesh.post("eu", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
 			"client_id": {client}, "code": {code}, "code_verifier": {verifier}}, &struct{}{}); got != want {
-			t.Fatalf("token %d of one sign-in: %d, want %d", n, got, want)
+			t.Fatalf("token request %d for one sign-in: status = %d, want %d", n, got, want)
 		}
 	}
 }
@@ -201,7 +205,7 @@ func TestTheOnlyMCPRouteIsTheDefaultResource(t *testing.T) {
 		if got := mesh.post("eu", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
 			"client_id": {"iapmesh"}, "client_secret": {"any"}, "code": {to.Query().Get("code")},
 			"code_verifier": {verifier}, "resource": resource}, &struct{}{}); got != http.StatusOK {
-			t.Errorf("resource %q: the code gets %d", resource, got)
+			t.Errorf("token request with resource %q: status = %d, want 200", resource, got)
 		}
 	}
 }
@@ -223,6 +227,7 @@ func TestARefusedRegistrationHasARecord(t *testing.T) {
 
 	if got := mesh.failures.all(); resp.StatusCode != http.StatusBadRequest || len(got) != 1 ||
 		!strings.Contains(got[0].Reason, uri) || !strings.Contains(got[0].Reason, "Agent") {
-		t.Errorf("%s, with the records %+v", resp.Status, got)
+		t.Errorf("registration returned %s with audit records %+v, want 400 and one record that names the client and its redirect URI",
+			resp.Status, got)
 	}
 }

@@ -38,12 +38,12 @@ func TestSignOutTellsAdministratorsAboutTheConsole(t *testing.T) {
 
 			leaving, admin := u.signOut("billing"), tc.link != ""
 			if refresh := leaving.Header.Get("Refresh"); strings.HasPrefix(refresh, "0;") == admin {
-				t.Errorf("Refresh is %.10q: only an administrator's page should wait", refresh)
+				t.Errorf("Refresh header = %.10q, want a delay only if the user is an administrator", refresh)
 			}
 			for _, page := range []*http.Response{leaving, u.get(next(leaving))} {
 				_, text, _ := strings.Cut(body(t, page), "<body>")
 				if strings.Contains(text, "console") != admin || !strings.Contains(text, tc.link) {
-					t.Errorf("want link %q in %s", tc.link, text)
+					t.Errorf("want the link %q, and the console mentioned only to administrators; page: %s", tc.link, text)
 				}
 			}
 		})

@@ -43,7 +43,8 @@ func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
 
 		forms, err := dev.Forms(p.answer(mesh.user(), w.Header().Get("Location")))
 		if err != nil || len(forms) != 1 || forms[0].Action != asked.Attempt.Redirect {
-			t.Fatalf("the provider answers with %+v, %v", forms, err)
+			t.Fatalf("the provider's response has the forms %+v (error %v), want one that posts to the requested callback",
+				forms, err)
 		}
 
 		back := httptest.NewRequest(http.MethodPost, login.PathCallback, strings.NewReader(url.Values{
@@ -55,7 +56,7 @@ func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
 		}
 
 		if who, err := d.Verify(t.Context(), view, q, reply); slices.Contains(who.Groups, "corp/hr") != counts {
-			t.Errorf("an answer for %s: %+v, %v", sentTo, who, err)
+			t.Errorf("Verify of a response sent to %s = %+v, %v, want accepted = %v", sentTo, who, err, counts)
 		}
 	}
 }

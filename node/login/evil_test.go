@@ -254,7 +254,8 @@ func TestAnIdTokenIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
 			page := u.get(mesh.url("eu", "billing", "/"))
 			_, has := u.Cookie(mesh.url("eu", "auth", "/"), session.CookieName)
 			if has != test.ok || test.ok != (page.StatusCode == http.StatusOK) {
-				t.Errorf("answers %d, session %v, want %v: %s", page.StatusCode, has, test.ok, body(t, page))
+				t.Errorf("sign-in returned status %d with session cookie = %v, want success = %v; page: %s",
+					page.StatusCode, has, test.ok, body(t, page))
 			}
 		})
 	}
@@ -280,7 +281,8 @@ func TestADiscoveryThatLeadsAstrayIsRefused(t *testing.T) {
 				mesh.refused(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusServiceUnavailable, "is not responding")
 			}
 			if n := e.asked.Load(); n != 1 {
-				t.Errorf("asked %d times within a moment: users would add to what ails the provider", n)
+				t.Errorf("3 sign-ins fetched the discovery document %d times, want 1 so that users do not overload a failing provider",
+					n)
 			}
 		})
 	}
@@ -321,7 +323,7 @@ func TestWhatChangesBetweenTwoStepsCounts(t *testing.T) {
 		page := u.get(at.String())
 		mesh.refused(page, http.StatusBadRequest, "open for too long")
 		if got := links(t, page); len(got) != 1 || got[0] != mesh.url("eu", "billing", "/x") {
-			t.Errorf("links %q", got)
+			t.Errorf("links on the timeout page = %q, want only the original URL", got)
 		}
 	})
 }

@@ -17,13 +17,13 @@ func TestStrangersCannotMakeSignInsCountAsFailing(t *testing.T) {
 			u := mesh.user()
 			if page := u.get(with(t, u.callbackURL(mesh.url("eu", "billing", "/"), ana), name, value)); page.StatusCode <
 				http.StatusBadRequest {
-				t.Fatalf("another %s: %s", name, page.Status)
+				t.Fatalf("callback with a forged %s parameter: status = %s, want 400 or higher", name, page.Status)
 			}
 		}
 	}
 
 	if got := mesh.regions["eu"].login.Failing(mesh.views.Load()); len(got) > 0 {
-		t.Errorf("%v", got)
+		t.Errorf("Failing = %v, want no providers", got)
 	}
 }
 
@@ -71,16 +71,17 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 			}
 
 			if got := after(2); got != "" {
-				t.Errorf("after two: %s", got)
+				t.Errorf("warning after two failed sign-ins = %s, want none", got)
 			}
 			if got := after(1); !strings.Contains(got, tc.want) || (got == "") != (tc.want == "") ||
 				strings.Contains(got, "555") {
-				t.Errorf("after three: %q, want %q", got, tc.want)
+				t.Errorf("warning after three failed sign-ins = %q, want it to contain %q (none if that is empty) and not the provider's error description",
+					got, tc.want)
 			}
 
 			e.answer, e.claims = nil, nil
 			if got := after(1); got != "" {
-				t.Errorf("after one that works: %s", got)
+				t.Errorf("warning after a successful sign-in = %s, want none", got)
 			}
 		})
 	}
@@ -96,12 +97,12 @@ func TestSignInsCountAsFailingWhileTheProviderIsDown(t *testing.T) {
 
 	eu := mesh.regions["eu"].login
 	if got := eu.Failing(mesh.views.Load()); len(got) != 1 || got[0].Name != "dev" {
-		t.Errorf("%v", got)
+		t.Errorf("Failing = %v, want only the provider dev", got)
 	}
 
 	mesh.clock.Add(3600)
 	if got := eu.Failing(mesh.views.Load()); len(got) != 0 {
-		t.Errorf("an hour later: %v", got)
+		t.Errorf("Failing an hour later = %v, want no providers", got)
 	}
 }
 
@@ -123,12 +124,12 @@ func TestOneFailedSignInMakesTheNodeTryUntilTheProviderIsBack(t *testing.T) {
 	mesh.idps["dev"].down.Store(true)
 	mesh.user().get(mesh.url("eu", "billing", "/"))
 	if got := mesh.afterRetry(); !strings.Contains(got, "discover") {
-		t.Errorf("while it is down: %q", got)
+		t.Errorf("warning while the provider is down = %q, want a discovery error", got)
 	}
 
 	mesh.idps["dev"].down.Store(false)
 	if got := mesh.afterRetry(); got != "" {
-		t.Errorf("when it is back: %q", got)
+		t.Errorf("warning after the provider recovered = %q, want none", got)
 	}
 }
 
@@ -164,14 +165,14 @@ func TestARetryEndsAWarningOnlyIfItProvesTheRepair(t *testing.T) {
 
 			mesh.user().get(mesh.url("eu", "billing", "/"))
 			if mesh.afterRetry() == "" {
-				t.Error("no warning after a sign-in and a retry")
+				t.Error("no warning after a failed sign-in and a failed retry, want one")
 			}
 
 			for _, answer := range tc.repaired {
 				answers <- answer
 			}
 			if got := mesh.afterRetry(); (got == "") != tc.ends {
-				t.Errorf("after the repair: %q", got)
+				t.Errorf("warning after the repair = %q, want cleared = %v", got, tc.ends)
 			}
 		})
 	}
@@ -194,11 +195,11 @@ func TestARetryFetchesTheKeysThatASignInDidNotGet(t *testing.T) {
 
 	mesh.user().get(mesh.url("eu", "billing", "/"))
 	if got := mesh.afterRetry(); !strings.Contains(got, "its keys") {
-		t.Errorf("without keys: %q", got)
+		t.Errorf("warning while the JWKS is unavailable = %q, want it to mention \"its keys\"", got)
 	}
 
 	repaired.Store(true)
 	if got := mesh.afterRetry(); got != "" {
-		t.Errorf("with keys: %q", got)
+		t.Errorf("warning after the JWKS recovered = %q, want none", got)
 	}
 }

@@ -44,7 +44,7 @@ func TestOverdueRenewalWaitsForNewLeader(t *testing.T) {
 			}
 
 			if _, _, err := mesh.resume(r).Wait(t.Context()); !errors.Is(err, tc.want) {
-				t.Errorf("error %v, want %v", err, tc.want)
+				t.Errorf("renewal: got error %v, want %v", err, tc.want)
 			}
 		})
 	}
@@ -72,9 +72,9 @@ func TestLimitUsedUpByFailoverSignsNobodyOut(t *testing.T) {
 
 	n := mesh.resume(mesh.renewable())
 	if n == nil {
-		t.Fatal("the browser is treated as if it had no renewal cookie")
+		t.Fatal("no renewal was started, as if the browser had no renewal cookie; want a renewal")
 	}
 	if _, _, err := n.Wait(t.Context()); !fault.Is(err, fault.Exhausted) {
-		t.Errorf("error %v, want Exhausted", err)
+		t.Errorf("renewal over the rate limit: got error %v, want Exhausted", err)
 	}
 }

@@ -41,7 +41,8 @@ func TestThePortalNamesTheServersThatTheUserMayOpen(t *testing.T) {
 		commands := found(`ssh-config ([^ ]*) `, page)
 		if got := found(`ACCOUNT@SERVER\.([^<]*)`, page); !slices.Equal(got, want) ||
 			want != nil && commands[0] != "'*.a.localhost'" {
-			t.Errorf("search for %q: %q with %q, want %q", asked, got, commands, want)
+			t.Errorf("portal search for %q: servers = %q and ssh-config patterns = %q, want servers %q and, if any, '*.a.localhost' first",
+				asked, got, commands, want)
 		}
 	}
 }
@@ -88,7 +89,8 @@ func TestASessionHasTheClaimOfThePersonalAccount(t *testing.T) {
 			want = nil
 		}
 		if got := mesh.greeted(mesh.user().get(mesh.url("eu", "billing", "/"))); !maps.Equal(got.Claims, want) {
-			t.Errorf("%q in the token, %s at userinfo: the session has %q", tc.token, tc.userInfo, got.Claims)
+			t.Errorf("with %q in the ID token and %s at userinfo: session claims = %q, want %v",
+				tc.token, tc.userInfo, got.Claims, want)
 		}
 	}
 }
@@ -101,6 +103,6 @@ func TestASessionHasTheSAMLAttributeOfThePersonalAccount(t *testing.T) {
 	mesh.takesAccountsFrom("corp", uid)
 	u := mesh.user()
 	if got := mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil)); got.Claims[uid] != "ana" {
-		t.Errorf("%+v", got)
+		t.Errorf("identity = %+v, want the uid attribute \"ana\" among its claims", got)
 	}
 }

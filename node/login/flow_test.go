@@ -21,7 +21,7 @@ func TestAUserSignsInOnceForEveryHostAndComesBackToWhatWasAskedFor(t *testing.T)
 	if first.URI != "/invoices?year=2026&q=a%2Fb" || first.Email != ana ||
 		!slices.Equal(first.Groups, []string{"dev/engineering"}) ||
 		!strings.HasPrefix(first.Subject, "dev/") {
-		t.Errorf("greeted as %+v", first)
+		t.Errorf("identity after sign-in = %+v, want ana from dev, in dev/engineering, at the original URI", first)
 	}
 
 	port := ":" + mesh.port("eu")
@@ -30,23 +30,23 @@ func TestAUserSignsInOnceForEveryHostAndComesBackToWhatWasAskedFor(t *testing.T)
 			"/authorize",
 	}
 	if len(u.hops) < 2 || !slices.Equal(u.hops[:2], want) {
-		t.Errorf("hops %q, want them to begin with %q", u.hops, want)
+		t.Errorf("redirects = %q, want them to begin with %q", u.hops, want)
 	}
 	if tail := []string{"auth.localhost" + port + callbackPath, "billing.localhost" + port + handoffPath,
 		"billing.localhost" + port + "/invoices"}; !slices.Equal(u.hops[len(u.hops)-3:], tail) {
-		t.Errorf("hops %q, want them to end with %q", u.hops, tail)
+		t.Errorf("redirects = %q, want them to end with %q", u.hops, tail)
 	}
 
 	u.hops = nil
 	second := mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
 	if second.Session != first.Session {
-		t.Errorf("session %s on the second host, %s on the first: a sign-out would not reach both", second.Session,
-			first.Session)
+		t.Errorf("session on the second host = %s, want %s as on the first, so that one sign-out ends both",
+			second.Session, first.Session)
 	}
 	for _, hop := range u.hops {
 		if !strings.HasSuffix(hop, "/.iapmesh/sign_in") && !strings.HasSuffix(hop, handoffPath) &&
 			!strings.HasPrefix(hop, "wiki.localhost") {
-			t.Errorf("the second host's sign-in went by %s", hop)
+			t.Errorf("the second host's sign-in was redirected through %s, want only the sign-in and hand-off endpoints", hop)
 		}
 	}
 	if again := mesh.greeted(u.get(mesh.url("us", "billing", "/"))); again.Session != first.Session {
@@ -59,7 +59,7 @@ func TestAUserSignsInOnceForEveryHostAndComesBackToWhatWasAskedFor(t *testing.T)
 		got = append(got, line{string(r.Kind), r.Host, r.Decision, r.Detail["by"], r.Actor.SessionID})
 		if r.Actor.Subject != first.Subject || r.Actor.SigningKID == "" || r.Actor.ProvisioningKey != "key-of-eu" ||
 			r.SourceIP != "127.0.0.1" || r.Detail["amr"] != "pwd" {
-			t.Errorf("record %+v", r)
+			t.Errorf("audit record = %+v, want ana's subject, a signing key ID, key-of-eu, source 127.0.0.1 and amr pwd", r)
 		}
 	}
 	if diff := cmp.Diff([]line{
@@ -97,10 +97,10 @@ func TestASignInBegunInOneRegionCanBeFinishedInAnother(t *testing.T) {
 			u.steer = move(mesh, "eu", "us", paths...)
 			page := u.signIn(mesh.url("eu", "billing", "/x"), ana)
 			if g := mesh.greeted(page); g.Email != ana || g.Node != "us" {
-				t.Errorf("greeted as %+v, want a session of the other region", g)
+				t.Errorf("identity = %+v, want ana with a session issued by the us node", g)
 			}
 			if got := page.Request.URL.Port(); got != mesh.port("us") {
-				t.Errorf("arrived at port %s, want that of the region that the user was moved to, %s", got, mesh.port("us"))
+				t.Errorf("the sign-in ended at port %s, want the us region's port %s", got, mesh.port("us"))
 			}
 		})
 	}
@@ -115,7 +115,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		thief := mesh.user()
 		mesh.refused(thief.get(ticket), http.StatusBadRequest, "started in another browser")
 		if _, has := thief.Cookie(ticket, session.CookieName); has {
-			t.Error("another browser got a session")
+			t.Error("another browser got a session from the ticket, want none")
 		}
 	})
 
@@ -134,7 +134,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		state, _ := u.Cookie(ticket, "__Host-iapmesh_state")
 		mesh.greeted(u.get(ticket))
 		if _, has := u.Cookie(ticket, "__Host-iapmesh_state"); has {
-			t.Error("the state cookie outlived its ticket")
+			t.Error("the state cookie remains after the ticket was used, want it deleted")
 		}
 		u.keep(ticket, session.CookieName, "") // the user has signed out, and an attacker has kept a copy of the state cookie
 		u.keep(ticket, "__Host-iapmesh_state", state.Value)
@@ -147,10 +147,10 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		before := mesh.greeted(u.get(ticket))
 		token, _ := u.Cookie(ticket, session.CookieName)
 		if diff := cmp.Diff(before, mesh.greeted(u.get(ticket))); diff != "" {
-			t.Errorf("greeted otherwise (-before +after):\n%s", diff)
+			t.Errorf("identity after reusing the ticket differs (-before +after):\n%s", diff)
 		}
 		if now, _ := u.Cookie(ticket, session.CookieName); now.Value != token.Value {
-			t.Error("a used ticket minted a session")
+			t.Error("reusing the ticket issued a new session cookie, want the cookie unchanged")
 		}
 	})
 
@@ -173,7 +173,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		u.keep(elsewhere, "__Host-iapmesh_state", state.Value)
 		mesh.refused(u.get(elsewhere), http.StatusBadRequest, "cannot be completed")
 		if _, has := u.Cookie(elsewhere, session.CookieName); has {
-			t.Error("a ticket for billing opened wiki")
+			t.Error("a ticket for billing gave a session on wiki, want none")
 		}
 	})
 

@@ -160,10 +160,10 @@ func TestUsersOfGitHubSignInWithTheirOrganizationsAndTeams(t *testing.T) {
 			got.Session, got.Node, got.URI = "", "", ""
 			test.want.Subject = "dev/583231"
 			if diff := gocmp.Diff(test.want, got); diff != "" {
-				t.Errorf("greeted (-want +got):\n%s", diff)
+				t.Errorf("identity (-want +got):\n%s", diff)
 			}
 			if g.scope != "read:user user:email read:org" {
-				t.Errorf("asked for %q", g.scope)
+				t.Errorf("requested scope = %q, want \"read:user user:email read:org\"", g.scope)
 			}
 		})
 	}

@@ -52,7 +52,8 @@ func TestTheSignOutCookieOutlivesADeparture(t *testing.T) {
 
 		at, err := url.Parse(next(u.signOut("billing")))
 		if err != nil || at.Query().Has("id_token_hint") != want {
-			t.Errorf("%s after a departure, a sign-out leads to %s: %v", ago, at, err)
+			t.Errorf("%s after a proxy left, sign-out redirects to %s (parse error %v), want id_token_hint present = %v",
+				ago, at, err, want)
 		}
 	}
 }
@@ -71,11 +72,12 @@ func TestOnlyTheAccountCookieHasTheLongGraceAndThenProvesNoFactor(t *testing.T) 
 
 		for purpose, opens := range purposes {
 			if opens != (fresh || purpose == "account/v1") {
-				t.Errorf("%s after a departure, %s is decrypted: %t", ago, purpose, opens)
+				t.Errorf("%s after a proxy left, a value sealed for %s decrypts = %t, want true only within the sign-in grace period or for account/v1",
+					ago, purpose, opens)
 			}
 		}
 		if (len(amr) > 0) != fresh {
-			t.Errorf("%s after a departure, the cookie proves %q", ago, amr)
+			t.Errorf("%s after a proxy left, the account cookie's AMR = %q, want non-empty = %v", ago, amr, fresh)
 		}
 	}
 }

@@ -52,11 +52,11 @@ func TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph(t *testing.T) {
 		mesh.url("us", "wiki", "/")} {
 		got := mesh.greeted(u.signIn(at, ana))
 		if !got.Allowed || got.GroupsUnknown || !slices.Equal(got.Groups, []string{"dev/" + staff}) {
-			t.Errorf("%s greets %+v", at, got)
+			t.Errorf("identity at %s = %+v, want access allowed and staff as the only group", at, got)
 		}
 	}
 	if got := mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing", "/"), mallory)); got.Allowed {
-		t.Errorf("a contractor is let in: %+v", got)
+		t.Errorf("a contractor was allowed, want denied: %+v", got)
 	}
 
 	// The policy now refers to a group that the session has no information about, so the user is sent to the
@@ -64,16 +64,16 @@ func TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph(t *testing.T) {
 	mesh.apply(mesh.groupRules(text, objectIDs(1)[0], staff))
 	u.hops = nil
 	if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || len(got.Groups) != 2 {
-		t.Errorf("after the change: %+v", got)
+		t.Errorf("identity after the policy change = %+v, want access denied and 2 groups", got)
 	}
 	if !slices.ContainsFunc(u.hops, func(hop string) bool { return strings.HasSuffix(hop, "/authorize") }) {
-		t.Errorf("the provider was not asked: %q", u.hops)
+		t.Errorf("redirects = %q, want a visit to the provider's /authorize", u.hops)
 	}
 	// Microsoft Graph returns only object IDs, so membership in a group that the policy refers to by name is
 	// unknown.
 	mesh.apply(mesh.groupRules(text, "contractors", staff))
 	if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || !got.GroupsUnknown {
-		t.Errorf("by a group's name: %+v", got)
+		t.Errorf("identity with a deny rule that uses a group's name = %+v, want access denied and the groups unknown", got)
 	}
 }
 
@@ -148,7 +148,7 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 						stolen <- r.Header.Get("Authorization")
 					}
 					if got := r.Header.Get("Authorization"); got != "Bearer a" {
-						t.Errorf("Graph is asked with %q", got)
+						t.Errorf("Authorization header sent to Graph = %q, want \"Bearer a\"", got)
 					}
 					test.graph(rw, r)
 				}
@@ -167,11 +167,12 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 					mesh.greeted(u.get(mesh.url(region, "wiki", "/?")))
 				if billing.Allowed != test.billing || wiki.Allowed != test.wiki ||
 					billing.GroupsUnknown == test.knownByTheMesh || wiki.GroupsUnknown == test.knownByTheMesh {
-					t.Errorf("%s: billing %+v, wiki %+v", region, billing, wiki)
+					t.Errorf("region %s: identity at billing = %+v and at wiki = %+v, want allowed = %v and %v, with groups known = %v",
+						region, billing, wiki, test.billing, test.wiki, test.knownByTheMesh)
 				}
 			}
 			if len(stolen) > 0 {
-				t.Errorf("the access token went elsewhere: %s", <-stolen)
+				t.Errorf("the access token was sent to a redirect or next-page target, want it kept private: %s", <-stolen)
 			}
 		})
 	}
@@ -205,7 +206,8 @@ func TestAUserOfManyGroupsKeepsThoseThatPoliciesName(t *testing.T) {
 			}
 			if got.GroupsUnknown == test.known || test.known && len(got.Groups) != want ||
 				got.Allowed != (test.known && test.named > 0) {
-				t.Errorf("known %t, %d groups, allowed %t", !got.GroupsUnknown, len(got.Groups), got.Allowed)
+				t.Errorf("groups known = %t, %d groups, allowed = %t; want known = %v and, if known, %v groups, with access only if a policy names one",
+					!got.GroupsUnknown, len(got.Groups), got.Allowed, test.known, want)
 			}
 		})
 	}
@@ -241,7 +243,8 @@ func TestAListInOneValueNeverPassesADeny(t *testing.T) {
 			u := mesh.user()
 			billing, wiki := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))), mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
 			if billing.Allowed != test.billing || wiki.Allowed != test.wiki || billing.GroupsUnknown {
-				t.Errorf("billing %+v, wiki %+v", billing, wiki)
+				t.Errorf("identity at billing = %+v and at wiki = %+v, want allowed = %v and %v, with the groups known",
+					billing, wiki, test.billing, test.wiki)
 			}
 		})
 	}

@@ -28,7 +28,7 @@ func TestAHostsSessionOpensNeitherTheSignInHostNorOthers(t *testing.T) {
 		}
 	}
 	if len(stolen) == 0 {
-		t.Fatal("no cookie to steal")
+		t.Fatal("the browser has no session cookie for billing, which the test needs")
 	}
 
 	thief := mesh.user()
@@ -44,7 +44,8 @@ func TestAHostsSessionOpensNeitherTheSignInHostNorOthers(t *testing.T) {
 		mesh.url("us", "wiki", "/.iapmesh/sign_in?rd=/")} {
 		if page := thief.get(address); page.Request.URL.Host != idp &&
 			page.Header.Get("X-Iapmesh-Response") != "sign_in_choose" {
-			t.Errorf("%s led to %s (%d), not to a sign-in", address, page.Request.URL, page.StatusCode)
+			t.Errorf("with the stolen cookie, %s led to %s (status %d), want a sign-in page",
+				address, page.Request.URL, page.StatusCode)
 		}
 	}
 }

@@ -19,7 +19,7 @@ import (
 func (u *user) submit(page *http.Response, username string) (*http.Response, error) {
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) == 0 {
-		u.mesh.t.Fatalf("%s: no form: %v: %s", page.Request.URL, err, body(u.mesh.t, page))
+		u.mesh.t.Fatalf("page %s has no login form (error %v): %s", page.Request.URL, err, body(u.mesh.t, page))
 	}
 	return u.Submit(u.mesh.t.Context(), page, forms[0],
 		map[string]string{"username": username, "password": u.mesh.password(username)})
@@ -33,7 +33,7 @@ func (mesh *testMesh) chosen(page *http.Response, provider string) string {
 			return link
 		}
 	}
-	mesh.t.Fatalf("%s offers no provider %s: %s", page.Request.URL, provider, body(mesh.t, page))
+	mesh.t.Fatalf("page %s has no link for provider %s: %s", page.Request.URL, provider, body(mesh.t, page))
 	return ""
 }
 
@@ -75,7 +75,7 @@ func (u *user) callbackURL(address, username string) string {
 	defer u.goOn()
 	location, err := u.signIn(address, username).Location()
 	if err != nil || location.Path != callbackPath {
-		u.mesh.t.Fatalf("no callback: %v %v", location, err)
+		u.mesh.t.Fatalf("redirect location = %v (error %v), want the callback URL", location, err)
 	}
 	return location.String()
 }
@@ -174,10 +174,11 @@ func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
 
 			if page.StatusCode != http.StatusBadRequest && page.StatusCode != http.StatusForbidden ||
 				!strings.Contains(body(t, page), test.text) {
-				t.Errorf("answers %d: %s, want a refusal with %q", page.StatusCode, body(t, page), test.text)
+				t.Errorf("the callback returned status %d with page %s, want 400 or 403 with %q",
+					page.StatusCode, body(t, page), test.text)
 			}
 			if _, has := u.Cookie(callback, session.CookieName); has {
-				t.Error("a session was begun")
+				t.Error("the tampered callback set a session cookie, want none")
 			}
 		})
 	}
@@ -192,7 +193,7 @@ func TestACallbackWorksOnceAndNotForever(t *testing.T) {
 
 	first := mesh.greeted(u.get(callback))
 	if again := mesh.greeted(u.get(callback)); again.Session != first.Session { // as if the user pressed the back button
-		t.Errorf("a code that was used began session %s", again.Session)
+		t.Errorf("reusing the callback started the session %s, want the existing session", again.Session)
 	}
 
 	elsewhere := mesh.user()
@@ -207,7 +208,7 @@ func TestACallbackWorksOnceAndNotForever(t *testing.T) {
 	late.hops = nil
 	mesh.greeted(late.get(callback)) // succeeds through a new attempt, because the user is now signed in at the provider
 	if n := len(slices.DeleteFunc(late.hops, func(hop string) bool { return !strings.HasSuffix(hop, callbackPath) })); n != 1 {
-		t.Errorf("%d more callbacks: %q", n, late.hops)
+		t.Errorf("the expired callback led to %d further callbacks, want 1; redirects: %q", n, late.hops)
 	}
 }
 
@@ -243,11 +244,10 @@ func TestTabsSignInSideBySide(t *testing.T) {
 	}
 
 	if got := u.attempts(); len(got) != 0 {
-		t.Errorf("attempt cookies are left: %v", got)
+		t.Errorf("attempt cookies after all sign-ins = %v, want none", got)
 	}
 	if sessions[0] != sessions[2] {
-		t.Errorf("sessions %q on one host: a later ticket of the same browser replaced a session that counts",
-			sessions)
+		t.Errorf("sessions of the three tabs = %q, want the last tab to keep the first tab's valid session", sessions)
 	}
 
 	many := mesh.user()
@@ -255,11 +255,11 @@ func TestTabsSignInSideBySide(t *testing.T) {
 		many.get(mesh.url("eu", "billing", "/"))
 	}
 	if n := len(many.attempts()); n > 4 {
-		t.Errorf("%d attempt cookies: with more, browsers and servers give up on the headers", n)
+		t.Errorf("the browser has %d attempt cookies, want at most 4 to stay within header size limits", n)
 	}
 	last := many.get(mesh.url("eu", "billing", "/last"))
 	if page, err := many.submit(last, ana); err != nil || mesh.greeted(page).URI != "/last" {
-		t.Errorf("the newest tab cannot be completed: %v", err)
+		t.Errorf("the newest tab did not finish its sign-in at /last (error %v)", err)
 	}
 }
 
@@ -272,13 +272,13 @@ func TestAUserWhoIsBlockedDoesNotSignIn(t *testing.T) {
 	u := mesh.user()
 	mesh.refused(u.signIn(mesh.url("eu", "billing", "/"), ana), http.StatusForbidden, "blocked")
 	if _, has := u.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
-		t.Error("a blocked user got a session")
+		t.Error("a blocked user got a session cookie, want none")
 	}
 
 	records := mesh.auditLog.all()
 	if last := records[len(records)-1]; last.Kind != audit.KindSignIn || last.Decision != audit.Deny ||
 		last.Actor.Subject != subject || last.Reason != "an administrator has blocked this user" {
-		t.Errorf("record %+v", last)
+		t.Errorf("last audit record = %+v, want a denied sign-in of the user, with the block as its reason", last)
 	}
 }
 
@@ -292,7 +292,7 @@ func TestARevokedUserSignsInAnewAndIsNotSentInCircles(t *testing.T) {
 	mesh.idps["dev"].EndSessions()
 	after := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	if after.Session == before.Session {
-		t.Error("a revoked session came back")
+		t.Error("the new sign-in reuses the revoked session's ID, want a new session")
 	}
 
 	held := mesh.user()
@@ -319,10 +319,10 @@ func TestASignInThatCannotBeRecordedDoesNotHappen(t *testing.T) {
 			page := u.get(held)
 			if page.StatusCode != http.StatusServiceUnavailable ||
 				page.Header.Get("X-Iapmesh-Response") != "sign_in_failed" {
-				t.Errorf("answers %d", page.StatusCode)
+				t.Errorf("status with a full audit log = %d, want 503 with the sign_in_failed page", page.StatusCode)
 			}
 			if _, has := u.Cookie(held, session.CookieName); has {
-				t.Error("a session was begun without a record")
+				t.Error("a session cookie was set without an audit record, want none")
 			}
 		})
 	}
@@ -337,22 +337,22 @@ func TestAProviderThatIsDownIsNamed(t *testing.T) {
 	page := u.get(mesh.url("eu", "billing", "/"))
 	mesh.refused(page, http.StatusServiceUnavailable, "You cannot sign in at the moment")
 	if page.Header.Get("Retry-After") == "" || page.Header.Get("X-Iapmesh-Response") != "provider_unavailable" {
-		t.Errorf("header %v", page.Header)
+		t.Errorf("response headers = %v, want Retry-After and X-Iapmesh-Response: provider_unavailable", page.Header)
 	}
 
 	mesh.idps["dev"].down.Store(false)
 	mesh.clock.Add(3) // the node caches the failure briefly
 	again := links(t, page)
 	if len(again) != 1 {
-		t.Fatalf("links %q", again)
+		t.Fatalf("links on the error page = %q, want one retry link", again)
 	}
 	if g := mesh.greeted(u.signIn(again[0], ana)); g.Email != ana {
-		t.Errorf("greeted as %+v", g)
+		t.Errorf("identity after the retry = %+v, want ana", g)
 	}
 
 	mesh.idps["dev"].down.Store(true)
 	if g := mesh.greeted(u.get(mesh.url("us", "billing", "/"))); g.Email != ana {
-		t.Errorf("whoever is signed in is greeted as %+v", g)
+		t.Errorf("identity of a signed-in user during the outage = %+v, want ana", g)
 	}
 
 	held := mesh.user()
@@ -370,7 +370,7 @@ func TestProvidersDoNotSpeakForEachOther(t *testing.T) {
 	page = u.get(mesh.chosen(page, "other"))
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) == 0 {
-		t.Fatalf("no form: %v", err)
+		t.Fatalf("the provider's page has no login form (error %v)", err)
 	}
 
 	password := ""
@@ -386,13 +386,14 @@ func TestProvidersDoNotSpeakForEachOther(t *testing.T) {
 	}
 	if g := mesh.greeted(page); !strings.HasPrefix(g.Subject, "other/") ||
 		!slices.Equal(g.Groups, []string{"other/engineering"}) {
-		t.Errorf("greeted as %+v", g)
+		t.Errorf("identity = %+v, want a subject and groups with the prefix other/", g)
 	}
 
 	// billing accepts only the provider dev, so the session from the other provider is not handed off to it.
 	page = u.get(mesh.url("eu", "billing", "/"))
 	if got := "https://" + page.Request.URL.Host; got != mesh.idps["dev"].server.URL {
-		t.Errorf("arrived at %s with %d, want the provider of the route", page.Request.URL, page.StatusCode)
+		t.Errorf("billing led to %s with status %d, want the login page of the route's provider",
+			page.Request.URL, page.StatusCode)
 	}
 
 	// Requesting the other provider explicitly does not work either.

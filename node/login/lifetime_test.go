@@ -20,7 +20,7 @@ func (u *user) confirmLogin(page *http.Response) *http.Response {
 	u.mesh.t.Helper()
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		u.mesh.t.Fatalf("%d forms: %v", len(forms), err)
+		u.mesh.t.Fatalf("the confirmation page has %d forms (error %v), want 1", len(forms), err)
 	}
 
 	u.stopAt("/")
@@ -116,13 +116,13 @@ func TestCLILoginKeepsStepUpAndEarlierSession(t *testing.T) {
 	mesh.clock.Add(10 * 60)
 	second := open("")
 	if second == first {
-		t.Error("an old step-up was reused")
+		t.Error("the session cookie is unchanged after 10 minutes, want a new step-up instead of the old one")
 	}
 
 	for _, token := range []string{first, second} {
 		s, err := session.NewVerifier(session.Config{Now: mesh.now}).Identify(mesh.views.Load(), token)
 		if err != nil || !s.Identity.HasMFA() || len(s.Identity.ACR) == 0 {
-			t.Errorf("session %+v: %v", s, err)
+			t.Errorf("session = %+v (error %v), want a valid session with MFA and an ACR", s, err)
 		}
 	}
 }

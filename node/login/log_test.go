@@ -39,12 +39,12 @@ func TestStrangersFillNoLog(t *testing.T) {
 	} {
 		for _, host := range []string{"auth", "billing"} {
 			if page := mesh.user().get(mesh.url("eu", host, path)); page.StatusCode == http.StatusInternalServerError {
-				t.Errorf("%s at %s: %d", path, host, page.StatusCode)
+				t.Errorf("GET %s at host %s: status = %d, want no internal server error", path, host, page.StatusCode)
 			}
 		}
 	}
 
 	if logged := mesh.regions["eu"].log.String(); logged != "" {
-		t.Errorf("%d lines, the first: %.300s", strings.Count(logged, "\n"), logged)
+		t.Errorf("the log has %d lines, want none; it begins: %.300s", strings.Count(logged, "\n"), logged)
 	}
 }

@@ -561,6 +561,6 @@ func (mesh *testMesh) password(username string) string {
 			return u.Password
 		}
 	}
-	mesh.t.Fatalf("no user %s", username)
+	mesh.t.Fatalf("the provider dev has no user %s", username)
 	return ""
 }

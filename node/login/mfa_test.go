@@ -31,7 +31,7 @@ func TestListedClassCountsAsMFA(t *testing.T) {
 	mesh.config.Providers["dev"].MFAACR = []string{"loa-5", "loa-4"}
 	mesh.greeted(u.get(mesh.stepUpURL("mfa")))
 	if asked != "loa-5 loa-4" {
-		t.Errorf("requested the classes %q", asked)
+		t.Errorf("acr_values sent to the provider = %q, want \"loa-5 loa-4\"", asked)
 	}
 
 	class = "loa-2"
@@ -61,7 +61,8 @@ func TestCarriedOverClassDoesNotRenewMFA(t *testing.T) {
 			return slices.Contains((<-mesh.ended.kept).Identity.Amr, "mfa")
 		}
 		if !hasMFA("loa-4", time.Hour) || hasMFA("", age) != want {
-			t.Errorf("auth_time %s ago: want MFA to be %t", age, want)
+			t.Errorf("want MFA after the first sign-in, and after a second one with auth_time %s ago, want MFA = %t",
+				age, want)
 		}
 	}
 }
@@ -86,7 +87,8 @@ func TestSilentSignInWithoutAuthTimeDoesNotExtendMFA(t *testing.T) {
 		_, first := signIn("loa-4", "pwd", "otp")
 		mesh.clock.Add(30)
 		if hasMFA, at := signIn(class); hasMFA != wantMFA || !at.Equal(first) {
-			t.Errorf("%s: MFA is %t as of %s, want %t as of %s", class, hasMFA, at, wantMFA, first)
+			t.Errorf("after a silent sign-in with acr %s: MFA = %t as of %s, want %t as of %s",
+				class, hasMFA, at, wantMFA, first)
 		}
 	}
 }
@@ -103,7 +105,7 @@ func TestListedSAMLClassCountsAsMFA(t *testing.T) {
 	page = u.form(page, map[string]string{"user": "ana", "password": samlPassword})
 	mesh.greeted(u.form(page, nil))
 	if who := (<-mesh.ended.kept).Identity; !slices.Contains(who.Amr, "mfa") {
-		t.Errorf("signed in as %v", who)
+		t.Errorf("identity = %v, want mfa among its authentication methods", who)
 	}
 }
 
@@ -130,7 +132,7 @@ func TestForbidThatRequiresADeviceChecksItAtSignIn(t *testing.T) {
 			}
 		}
 		if got := strings.Join(checked, " "); got != want {
-			t.Errorf("%s: checks the device for %q, want %q", conditions, got, want)
+			t.Errorf("forbid policy with %s: paths with a device check = %q, want %q", conditions, got, want)
 		}
 	}
 }

@@ -48,7 +48,7 @@ func TestSessionCarriesTheCauseOfMissingGroups(t *testing.T) {
 			mesh.apply(text)
 
 			if got := mesh.user().get(mesh.url("eu", "billing", "/")).Header.Get("Groups-Cause"); got != test.want {
-				t.Errorf("cause %q, want %q", got, test.want)
+				t.Errorf("cause of the missing groups = %q, want %q", got, test.want)
 			}
 		})
 	}
@@ -70,7 +70,7 @@ func TestScopeIsBlamedUntilGroupsArriveWithoutIt(t *testing.T) {
 	}{{nil, identity.GroupsNeedScope}, {[]string{"eng"}, ""}, {nil, identity.GroupsNotSent}} {
 		groups <- step.groups
 		if got := mesh.user().get(mesh.url("eu", "billing", "/")).Header.Get("Groups-Cause"); got != step.want {
-			t.Fatalf("cause %q, want %q", got, step.want)
+			t.Fatalf("cause of the missing groups = %q, want %q", got, step.want)
 		}
 	}
 	close(groups)
@@ -79,7 +79,7 @@ func TestScopeIsBlamedUntilGroupsArriveWithoutIt(t *testing.T) {
 	fresh := idpclient.New(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now)
 	checks := fresh.Diagnose(t.Context(), view, view.Config.Providers["dev"], []string{"auth.localhost"})
 	if !slices.ContainsFunc(checks, func(c *iapmeshv1.Check) bool { return c.Code == diag.CheckGroupsScope }) {
-		t.Errorf("doctor does not name the scope: %v", checks)
+		t.Errorf("Diagnose = %v, want a check about the missing groups scope", checks)
 	}
 }
 
@@ -96,7 +96,8 @@ func TestOversizedIDTokenIsExplained(t *testing.T) {
 		mesh.refused(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "too many groups")
 
 		if got := mesh.regions["eu"].login.Failing(mesh.views.Load()); (len(got) > 0) != (subject == "c") {
-			t.Fatalf("warnings after user %s: %v", subject, got)
+			t.Fatalf("Failing after a sign-in by user %s = %v, want a warning only after the third distinct user",
+				subject, got)
 		}
 	}
 }
@@ -114,7 +115,7 @@ func TestEntraGroupByNameIsIgnoredOnlyInAllow(t *testing.T) {
 
 	mesh.apply(text)
 	if got := mesh.greeted(mesh.user().get(billing)); !got.GroupsUnknown {
-		t.Errorf("beside older nodes: %+v", got)
+		t.Errorf("identity while the mesh has older nodes = %+v, want the groups unknown", got)
 	}
 	mesh.commit(func(c *keyring.Contents) {
 		for id, n := range c.Nodes {
@@ -136,12 +137,13 @@ func TestEntraGroupByNameIsIgnoredOnlyInAllow(t *testing.T) {
 		mesh.apply(text)
 		u := mesh.user()
 		if !mesh.greeted(u.get(billing)).Allowed || mesh.greeted(u.get(wiki)).Allowed {
-			t.Fatal("the object ID must match, and the name must not")
+			t.Fatal("want billing allowed by the group's object ID, and wiki denied because its rule uses a group name")
 		}
 
 		mesh.apply(restricted)
 		if got := mesh.greeted(u.get(billing)); got.Allowed || !got.GroupsUnknown {
-			t.Errorf("%s added after the sign-in: %+v", name, got)
+			t.Errorf("identity after a %s rule with a group name was added = %+v, want access denied and the groups unknown",
+				name, got)
 		}
 	}
 
@@ -161,9 +163,9 @@ func TestEntraGroupByNameIsIgnoredOnlyInAllow(t *testing.T) {
 		"allow: [{authenticated: true}]\ndeny: [{groups: [dev/finance]}]", 1))
 	later := mesh.user()
 	if !mesh.greeted(earlier.get(billing)).Allowed || !mesh.greeted(later.get(billing)).Allowed {
-		t.Error("a deny on a name must not affect another route")
+		t.Error("billing is denied, want it unaffected by wiki's deny rule with a group name")
 	}
 	if mesh.greeted(earlier.get(wiki)).Allowed || mesh.greeted(later.get(wiki)).Allowed {
-		t.Error("a deny on a name must fail closed")
+		t.Error("wiki is allowed, want its deny rule with a group name to fail closed")
 	}
 }

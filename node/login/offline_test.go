@@ -101,7 +101,7 @@ func TestExpiredTokenIsRenewedWithoutLeader(t *testing.T) {
 			tc.change(mesh)
 
 			if _, _, err := mesh.resume(r).Wait(t.Context()); (err == nil) != tc.want {
-				t.Errorf("want a token: %t, got error %v", tc.want, err)
+				t.Errorf("renewal: got error %v, want success = %t", err, tc.want)
 			}
 		})
 	}
@@ -130,7 +130,7 @@ func TestQueuedSignInSurvivesSlowLeader(t *testing.T) {
 			mesh.ended.undelivered = tc.answer
 
 			if _, _, err := mesh.resume(r).Wait(t.Context()); (err == nil) != tc.want {
-				t.Errorf("want a token: %t, got error %v", tc.want, err)
+				t.Errorf("renewal: got error %v, want success = %t", err, tc.want)
 			}
 		})
 	}
@@ -147,7 +147,7 @@ func TestProxySignsNoConfirmationAfterItsOwnRevision(t *testing.T) {
 		Identity: identity.Identity{Subject: "dev/ana"}, Binding: offline.Binding{Revision: future.Exact()}})
 
 	if err != nil || s.Binding.Revision != view.Revision.Exact() {
-		t.Errorf("session %+v, %v: want the revision %s", s, err, view.Revision)
+		t.Errorf("Mint = %+v, %v, want a session bound to the view's revision %s", s, err, view.Revision)
 	}
 }
 
@@ -164,12 +164,12 @@ func TestOfflineRenewalNeedsTokenAndSecret(t *testing.T) {
 	}
 	n.WriteCookie(w, mesh.now())
 	if life := w.Result().Cookies()[0].MaxAge; life < 3*3600-1 || life > 3*3600 {
-		t.Errorf("the cookie lasts %d s, want the remaining three hours", life)
+		t.Errorf("cookie MaxAge = %d s, want the remaining three hours", life)
 	}
 
 	for name, r := range map[string]*http.Request{"token": guessed, "secret": mesh.renewable()} {
 		if _, _, err := mesh.resume(r).Wait(t.Context()); err == nil {
-			t.Errorf("the %s alone was enough", name)
+			t.Errorf("offline renewal succeeded with only the %s, want an error", name)
 		}
 	}
 }
@@ -185,7 +185,7 @@ func TestHandOffBindsOnlyToTheRealRenewalKey(t *testing.T) {
 	token, _ := u.Cookie(wiki, session.CookieName)
 	s, err := session.Renewable(mesh.views.Load(), token.Value, mesh.now())
 	if err != nil || s.Binding != (offline.Binding{}) {
-		t.Errorf("session %+v, %v: want no binding", s, err)
+		t.Errorf("session after a hand-off with a forged renewal cookie = %+v (error %v), want no offline binding", s, err)
 	}
 }
 
@@ -206,18 +206,18 @@ func TestStatementNeedsSignatureForEachHost(t *testing.T) {
 			offline.ParamSignature: {offline.Sign(key, "billing.localhost", secret)}}, new(login.HostToken))
 	}
 	if status := ask("billing", term.Session, term.Key); status != http.StatusOK {
-		t.Errorf("the CLI's own request: status %d", status)
+		t.Errorf("status of the CLI's own token request = %d, want 200", status)
 	}
 	for name, status := range map[string]int{"host": ask("wiki", term.Session, term.Key),
 		"session": ask("billing", "S2", term.Key), "key": ask("billing", term.Session, "invented")} {
 		if status != http.StatusServiceUnavailable {
-			t.Errorf("another %s: status %d", name, status)
+			t.Errorf("status of a token request with another %s = %d, want 503", name, status)
 		}
 	}
 
 	_, err := session.NewVerifier(session.Config{Now: mesh.now}).Identify(mesh.views.Load(), term.Statement)
 	if !errors.Is(err, session.ErrInvalid) {
-		t.Errorf("the statement as a session token: %v", err)
+		t.Errorf("Identify with the statement as a session token: got error %v, want ErrInvalid", err)
 	}
 }
 
@@ -236,7 +236,8 @@ func TestRenewalsStopWaitingForAbsentLeader(t *testing.T) {
 	for _, limit := range []time.Duration{2 * time.Second, 250 * time.Millisecond} {
 		mesh.clock.Add(2 * 3600)
 		if _, _, err := mesh.resume(r).Wait(t.Context()); err != nil || timeout > limit {
-			t.Errorf("timeout %s, %v: want a token within %s", timeout, err, limit)
+			t.Errorf("the renewal waited up to %s for the leader and returned error %v, want a token within %s",
+				timeout, err, limit)
 		}
 	}
 }
@@ -276,7 +277,7 @@ func TestFiveThousandUsersRenewFromOneAddress(t *testing.T) {
 	mesh := newTestMesh(t)
 	mesh.stopClock()
 	if renewed := mesh.renewTogether(5000, nil); renewed != 5000 {
-		t.Errorf("%d of 5000 users got a token", renewed)
+		t.Errorf("%d users got a token, want all 5000", renewed)
 	}
 }
 
@@ -290,14 +291,14 @@ func TestBurstOfRefusedRenewalsThrottlesOnlyStrangers(t *testing.T) {
 
 	mesh.clock.Add(30)
 	if mesh.resume(mesh.renewable()) != nil {
-		t.Error("a burst has exceeded the average rate of refusals")
+		t.Error("a renewal without a token started 30s after the burst, want the address still throttled")
 	}
 	if mesh.resume(user) == nil {
-		t.Error("a user with evidence of a sign-in is throttled")
+		t.Error("a renewal with an expired but genuine token is throttled, want it started")
 	}
 
 	mesh.clock.Add(30)
 	if mesh.resume(mesh.renewable()) == nil {
-		t.Error("the address is still throttled")
+		t.Error("the address is still throttled 60s after the burst, want renewals to start again")
 	}
 }

@@ -15,7 +15,7 @@ func (u *user) wantSignedOutAt(hosts ...string) {
 	u.stopAt("/.iapmesh/sign_in")
 	for _, host := range hosts {
 		if page := u.get(u.mesh.url("eu", host, "/")); page.StatusCode != http.StatusFound {
-			u.mesh.t.Errorf("%s still answers %d", host, page.StatusCode)
+			u.mesh.t.Errorf("status of %s after the sign-out = %d, want 302", host, page.StatusCode)
 		}
 	}
 }
@@ -122,7 +122,7 @@ func TestPendingSignOutStopsTickets(t *testing.T) {
 
 	u.get(ticket)
 	if u.has("billing") {
-		t.Error("a ticket from before the sign-out became a token")
+		t.Error("a ticket issued before the sign-out gave a session, want none")
 	}
 }
 
@@ -140,6 +140,6 @@ func TestSAMLLogoutWaitsForLeader(t *testing.T) {
 	mesh.regions["eu"].outbox.Drain(ctx)
 
 	if who := mesh.ended.who; len(who) != 1 || who[0].Subject != "corp/"+ana {
-		t.Errorf("ended %+v", who)
+		t.Errorf("ended sessions = %+v, want only ana's at the provider corp", who)
 	}
 }

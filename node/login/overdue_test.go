@@ -29,7 +29,7 @@ func (mesh *testMesh) viewAge() (time.Duration, bool) {
 func (mesh *testMesh) wantRenewal(n *session.Renewal, want bool) {
 	mesh.t.Helper()
 	if _, _, err := n.Wait(mesh.t.Context()); want && err != nil || !want && !fault.Is(err, fault.Unavailable) {
-		mesh.t.Errorf("want a token: %t, got error %v", want, err)
+		mesh.t.Errorf("renewal: got error %v, want success = %t (a failure must be Unavailable)", err, want)
 	}
 }
 
@@ -93,7 +93,7 @@ func TestUncheckedTokenDoesNotOutlastRecheck(t *testing.T) {
 		mesh.clock.Add(2 * 3600)
 
 		if _, s, err := mesh.resume(r).Wait(t.Context()); err != nil || s.Expires.Sub(s.IssuedAt) != want {
-			t.Errorf("recheck %s: session %+v, %v: want a life of %s", recheck, s, err, want)
+			t.Errorf("with recheck %s: renewed session = %+v (error %v), want a lifetime of %s", recheck, s, err, want)
 		}
 	}
 }

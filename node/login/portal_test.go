@@ -31,17 +31,17 @@ func TestThePortalListsWhatTheUserMayOpen(t *testing.T) {
 	mesh.refused(page, http.StatusOK, "You can access 2 applications")
 	want := []string{signOutPath, mesh.url("us", "billing", "/")} // the TCP route db is listed with a command instead of a link
 	if got := links(t, page); !slices.Equal(got, want) {
-		t.Errorf("links %q, want %q: engineering may open billing, finance the wiki, nobody the rest", got, want)
+		t.Errorf("portal links = %q, want %q (only sign-out and billing)", got, want)
 	}
 
 	if again := u.get(mesh.url("us", "wiki", "/.iapmesh/routes")); again.Request.URL.String() != mesh.url("us",
 		"auth", "/.iapmesh/routes") {
-		t.Errorf("another host's portal is at %s", again.Request.URL)
+		t.Errorf("the portal path on another host led to %s, want the sign-in host's portal", again.Request.URL)
 	}
 
 	g := mesh.greeted(u.get(want[1]))
 	if g.Email != ana {
-		t.Errorf("greeted as %+v", g)
+		t.Errorf("identity at billing = %+v, want ana", g)
 	}
 }
 
@@ -89,10 +89,10 @@ allow: [{authenticated: true}]
 			mesh.refused(page, http.StatusOK, text)
 		}
 		if strings.Contains(body(t, page), test.hidden) {
-			t.Errorf("%s: the page says %q", name, test.hidden)
+			t.Errorf("%s: the search page contains %q, want it hidden", name, test.hidden)
 		}
 		if got := links(t, page); test.link != "" && !slices.Contains(got, test.link) {
-			t.Errorf("%s: links %q, want %q", name, got, test.link)
+			t.Errorf("%s: links on the search page = %q, want them to include %q", name, got, test.link)
 		}
 	}
 }
@@ -114,7 +114,7 @@ func TestPagesThatAreNotThere(t *testing.T) {
 		{"auth", "/.iapmesh/sign_in?request=AAAA", http.StatusBadRequest},
 	} {
 		if page := u.get(mesh.url("eu", test.host, test.path)); page.StatusCode != test.status {
-			t.Errorf("%s%s answers %d, want %d", test.host, test.path, page.StatusCode, test.status)
+			t.Errorf("GET of host %s, path %s: status = %d, want %d", test.host, test.path, page.StatusCode, test.status)
 		}
 	}
 
@@ -128,7 +128,7 @@ func TestPagesThatAreNotThere(t *testing.T) {
 	}
 	_ = page.Body.Close()
 	if page.StatusCode != http.StatusMethodNotAllowed {
-		t.Errorf("a posted callback is answered %d", page.StatusCode)
+		t.Errorf("POST to the callback: status = %d, want 405", page.StatusCode)
 	}
 }
 
@@ -162,11 +162,12 @@ func TestANodeOfFewRoutesOpensNoOthersByWayOfANodeOfAll(t *testing.T) {
 			u.keep(mesh.url("eu", "auth", "/"), session.CookieName, token)
 			page := u.get(mesh.url("eu", host, "/"))
 			if strings.Contains(body(t, page), s.ID) || page.StatusCode != http.StatusOK {
-				t.Errorf("%s took it, with %d", host, page.StatusCode)
+				t.Errorf("visit to %s with the restricted proxy's session returned status %d, want 200 with a sign-in page that does not use the session",
+					host, page.StatusCode)
 			}
 			if got := page.Request.URL.Host; got != "auth.localhost:"+mesh.port("eu") &&
 				"https://"+got != mesh.idps["dev"].server.URL {
-				t.Errorf("arrived at %s, want a sign-in", page.Request.URL)
+				t.Errorf("the visit ended at %s, want a sign-in page", page.Request.URL)
 			}
 		}
 	})
@@ -181,7 +182,7 @@ func TestANodeOfFewRoutesOpensNoOthersByWayOfANodeOfAll(t *testing.T) {
 		page := u.signIn(mesh.url("eu", "billing", "/"), ana)
 		mesh.refused(page, http.StatusBadRequest, "cannot be completed")
 		if u.has("billing") {
-			t.Error("a ticket of a node that speaks for billing alone became a session of a node that speaks for all")
+			t.Error("the unrestricted proxy issued a session for a ticket from the billing-only proxy, want none")
 		}
 	})
 	t.Run("among nodes of the same routes", func(t *testing.T) {
@@ -198,7 +199,7 @@ func TestANodeOfFewRoutesOpensNoOthersByWayOfANodeOfAll(t *testing.T) {
 func TestALoginNeedsSomethingToStandOn(t *testing.T) {
 	t.Parallel()
 	if _, err := login.New(login.Config{}); !fault.Is(err, fault.Internal) {
-		t.Errorf("error %v", err)
+		t.Errorf("New with an empty Config: got error %v, want Internal", err)
 	}
 }
 
@@ -253,7 +254,7 @@ cedar: |
 		u, billing := mesh.user(), mesh.url("us", "billing", "/")
 		mesh.greeted(u.signIn(billing, ana))
 		if got := links(t, u.get(mesh.url("us", "auth", "/"))); slices.Contains(got, billing) != listed {
-			t.Errorf("application in %s: links %q", region, got)
+			t.Errorf("with billing in region %s: portal links = %q, want billing listed = %v", region, got, listed)
 		}
 	}
 }
@@ -274,7 +275,8 @@ func TestThePortalListsAnMCPServerForWhoMayCallSomeTools(t *testing.T) {
 	page := u.get(mesh.url("us", "auth", "/"))
 	if text := body(t, page); !strings.Contains(text, "MCP servers") || !strings.Contains(text, tickets) ||
 		strings.Contains(text, "payroll") || slices.Contains(links(t, page), tickets) {
-		t.Errorf("want the address of tickets, without a link, and nothing of payroll: %s", text)
+		t.Errorf("want the portal to list the MCP server tickets by URL, without a link, and to omit payroll; page: %s",
+			text)
 	}
 }
 
@@ -289,6 +291,6 @@ func TestThePortalListsARouteForWhichTheViewIsTooOld(t *testing.T) {
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
 	if text := body(t, u.get(mesh.url("us", "auth", "/"))); !strings.Contains(text, "payroll") {
-		t.Error(text)
+		t.Errorf("the portal does not list payroll, want it listed; page: %s", text)
 	}
 }

@@ -58,12 +58,12 @@ func TestAPresetSaysWhatIsSpecial(t *testing.T) {
 				return nil
 			}
 			if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); !got.Allowed || scope != test.scope {
-				t.Errorf("%+v, with scope %q", got, scope)
+				t.Errorf("identity = %+v with requested scope %q, want access allowed and scope %q", got, scope, test.scope)
 			}
 
 			to := next(u.signOut("billing"))
 			if want := test.signOut; want == "" && to != "" || !strings.Contains(to, want) {
-				t.Errorf("sign-out leads to %q", to)
+				t.Errorf("sign-out redirects to %q, want it to contain %q (no redirect if that is empty)", to, want)
 			}
 		})
 	}

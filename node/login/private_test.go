@@ -32,7 +32,7 @@ func TestWithoutALeaderNoProxyExtendsTheTokenOfAPrivateNode(t *testing.T) {
 	for name, extends := range map[string]bool{"us": true, "eu": false} {
 		renewal := mesh.regions[name].login.Renew(mesh.views.Load(), "billing.localhost", mesh.renewable(), have)
 		if _, _, err := renewal.Wait(t.Context()); (err == nil) != extends {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("renewal at proxy %s: got error %v, want success = %v", name, err, extends)
 		}
 	}
 }
@@ -65,7 +65,8 @@ func TestAfterTheRevocationOfAPrivateNodeItsHostsNeedANewSignIn(t *testing.T) {
 		page := u.get(mesh.url("eu", tc.host, tc.path))
 		anew := signIns() > before || page.Header.Get("X-Iapmesh-Response") == "sign_in_choose"
 		if page.StatusCode != http.StatusOK || anew != tc.anew {
-			t.Errorf("%s: %s by %v", name, page.Status, u.hostsAndPaths(len(u.hops)))
+			t.Errorf("%s: got %s via %v, want 200 with a new sign-in = %v",
+				name, page.Status, u.hostsAndPaths(len(u.hops)), tc.anew)
 		}
 	}
 }

@@ -17,6 +17,6 @@ func TestSignInNamesProvidersRateLimit(t *testing.T) {
 	page := mesh.user().get(mesh.url("eu", "billing", "/"))
 	mesh.refused(page, http.StatusServiceUnavailable, "too many requests")
 	if got := page.Header.Get("Retry-After"); got != "45" {
-		t.Errorf("Retry-After: %q", got)
+		t.Errorf("Retry-After = %q, want the provider's value 45", got)
 	}
 }

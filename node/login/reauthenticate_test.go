@@ -59,7 +59,7 @@ func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
 				prompts = append(prompts, <-e.prompts)
 			}
 			if want := []string{"", "login"}[:len(tc.times)]; !slices.Equal(prompts, want) {
-				t.Errorf("prompts %q, want %q", prompts, want)
+				t.Errorf("prompt values sent to the provider = %q, want %q", prompts, want)
 			}
 		})
 	}
@@ -99,7 +99,8 @@ func TestARevokedUserOfSAMLNeedsALaterAuthnInstant(t *testing.T) {
 	u = mesh.user()
 	page := u.form(p.answer(u, hr), nil) // the provider shows its login form again only for a request with ForceAuthn
 	if text := body(t, page); page.Request.URL.Path != "/sso" || !strings.Contains(text, `type="password"`) {
-		t.Errorf("after an authentication before the revocation: %s: %s", page.Request.URL.Path, text)
+		t.Errorf("with an authentication older than the revocation, the browser ended at %s, want the password form at /sso; page: %s",
+			page.Request.URL.Path, text)
 	}
 }
 
@@ -119,7 +120,7 @@ func TestBrowserReauthenticatesOnceAfterRefusedRefresh(t *testing.T) {
 			prompts = append(prompts, <-e.prompts)
 		}
 		if !slices.Equal(prompts, want) {
-			t.Fatalf("prompts %q, want %q", prompts, want)
+			t.Fatalf("prompt values sent to the provider = %q, want %q", prompts, want)
 		}
 		return offline.Refusal("dev", id, mesh.now())
 	}

@@ -28,9 +28,9 @@ func TestARevokedRefreshTokenEndsAtTheProvider(t *testing.T) {
 
 	_, err = r.Refresh(t.Context(), mesh.views.Load(), in.Identity.Subject, answer.RefreshToken)
 	if !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("the provider still takes it: %v", err)
+		t.Errorf("Refresh with a revoked token: got error %v, want Unauthenticated", err)
 	}
 	if n := mesh.idps["dev"].Reuses(); n != 0 {
-		t.Errorf("%d refresh tokens were used twice", n)
+		t.Errorf("the provider saw %d refresh tokens used twice, want 0", n)
 	}
 }

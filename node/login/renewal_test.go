@@ -53,7 +53,7 @@ func TestRequestsShareANewTokenWhileItIsNew(t *testing.T) {
 			first := renew()
 			mesh.clock.Add(int64(tc.after / time.Second))
 			if shared := renew() == first; shared != tc.shared {
-				t.Errorf("the same token: %v, want %v", shared, tc.shared)
+				t.Errorf("the second renewal returned the same token = %v, want %v", shared, tc.shared)
 			}
 		})
 	}
@@ -128,7 +128,7 @@ func TestWithoutALeaderATokenGetsAShortSuccessor(t *testing.T) {
 			}
 
 			if more != tc.more {
-				t.Errorf("it lasts %s longer, want %s (%v)", more, tc.more, err)
+				t.Errorf("the renewed token expires %s later, want %s (renewal error: %v)", more, tc.more, err)
 			}
 		})
 	}
@@ -156,7 +156,8 @@ func TestRenewalThatOvertakesItsSignInKeepsTheSession(t *testing.T) {
 		_, _, err = eu.login.Renew(view, "billing.localhost", mesh.renewable(), have).Wait(t.Context())
 
 		if renewed := err == nil; renewed != queued {
-			t.Errorf("sign-in queued: %t, but the renewal returns %v", queued, err)
+			t.Errorf("with the sign-in queued = %t, the renewal returned error %v; want success only if it is queued",
+				queued, err)
 		}
 	}
 }
@@ -176,7 +177,8 @@ func TestWithoutALeaderAConnectionGetsNoTokenForItsBrowser(t *testing.T) {
 	mesh.clock.Add(55 * 60)
 	token, next, err := eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
 	if token != "" || !errors.Is(err, signins.ErrAskBrowser) || next == nil || !next.Expires.After(have.Expires) {
-		t.Errorf("token %q, session %+v, %v: want only a longer session", token, next, err)
+		t.Errorf("Renew = token %q, session %+v, error %v; want no token, a session that expires later, and ErrAskBrowser",
+			token, next, err)
 	}
 }
 
@@ -194,6 +196,6 @@ func TestAnOpenCallGetsASessionButNoToken(t *testing.T) {
 	mesh.clock.Add(55 * 60) // the leader stays unavailable
 	token, next, _ := eu.login.RenewOpen(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
 	if token != "" || next == nil || !next.Expires.After(have.Expires) {
-		t.Errorf("token %q, session %+v: want only a longer session", token, next)
+		t.Errorf("RenewOpen = token %q, session %+v; want no token and a session that expires later", token, next)
 	}
 }

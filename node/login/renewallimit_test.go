@@ -22,11 +22,11 @@ func TestMadeUpRenewalsAreLimited(t *testing.T) {
 			continue
 		}
 		if i < 100 {
-			t.Errorf("limited after %d renewals", i)
+			t.Errorf("rate limited after %d renewals, want at least 100 allowed", i)
 		}
 		return
 	}
-	t.Error("no renewal got 429")
+	t.Error("none of 2000 forged renewals got status 429, want a rate limit")
 }
 
 func TestMadeUpRenewalsOfASessionAreLimited(t *testing.T) {
@@ -47,10 +47,10 @@ func TestMadeUpRenewalsOfASessionAreLimited(t *testing.T) {
 
 	for i := 0; renews("S1", i); i++ {
 		if i == 2000 {
-			t.Fatal("no limit")
+			t.Fatal("2000 forged renewals of one session were all started, want a rate limit")
 		}
 	}
 	if !renews("S2", 0) {
-		t.Error("another session at the same address is not renewed")
+		t.Error("another session at the same address is throttled too, want it renewed")
 	}
 }

@@ -42,7 +42,8 @@ func TestWhatAProxyPassesOn(t *testing.T) {
 		}
 		resp.Body.Close()
 		if resp.StatusCode != tc.status || (resp.Header.Get("Retry-After") != "") != (tc.status == 503) {
-			t.Errorf("%s: %s %v", name, resp.Status, resp.Header)
+			t.Errorf("%s: got %s with headers %v, want status %v, and Retry-After only with 503",
+				name, resp.Status, resp.Header, tc.status)
 		}
 	}
 }
@@ -59,12 +60,12 @@ func TestAStrangerDoesNotKeepProvidersFromReporting(t *testing.T) {
 		if resp.StatusCode == http.StatusServiceUnavailable { // the request was forwarded, and failed because there is no leader
 			asked++
 		} else if resp.StatusCode != http.StatusTooManyRequests {
-			t.Fatal(resp.Status)
+			t.Fatalf("status = %s, want 503 or 429", resp.Status)
 		}
 	}
 
 	if asked != 100 {
-		t.Errorf("of 101 requests, the leader is asked for %d", asked)
+		t.Errorf("%d of 101 requests were forwarded to the leader, want 100", asked)
 	}
 }
 
@@ -113,8 +114,8 @@ func TestWrongTokensDoNotAskAProviderAgainAndAgain(t *testing.T) {
 		mux.ServeHTTP(w, r)
 
 		if w.Code != tc.status || asked.Load() != int64(tc.asked) {
-			t.Errorf("%s: %d %s, asked %d times; want %d, %d times", tc.name, w.Code, w.Body, asked.Load(), tc.status,
-				tc.asked)
+			t.Errorf("%s: got status %d (%s) after %d key fetches in total, want status %d after %d",
+				tc.name, w.Code, w.Body, asked.Load(), tc.status, tc.asked)
 		}
 	}
 }
@@ -146,6 +147,6 @@ func TestALeaderSurvivesWhatItFetches(t *testing.T) {
 	}()
 
 	if err := reports.Run(ctx); err != nil || !strings.Contains(logged.String(), "a defect") {
-		t.Errorf("%v, logged: %s", err, logged)
+		t.Errorf("Run returned error %v with log %s, want no error and the panic logged", err, logged)
 	}
 }

@@ -26,21 +26,21 @@ func TestASignInReturnsOverTheReturnHostOfTheDomain(t *testing.T) {
 	mesh.manyDomains()
 	u := mesh.user()
 	if g := mesh.greeted(u.signIn(mesh.url("eu", "billing.shop", "/x?y=z"), ana)); g.URI != "/x?y=z" || g.Email != ana {
-		t.Errorf("greeted as %+v", g)
+		t.Errorf("identity = %+v, want ana at /x?y=z", g)
 	}
 
 	want := []string{"auth.mesh" + callbackPath, "auth.shop" + handoffPath, "billing.shop" + handoffPath,
 		"billing.shop/x"}
 	if got := u.hostsAndPaths(len(want)); !slices.Equal(got, want) {
-		t.Errorf("the way back was %q, want %q", got, want)
+		t.Errorf("last redirects of the sign-in = %q, want %q", got, want)
 	}
 
 	if u.has("auth.shop") {
-		t.Error("the return host has a session: a sign-out would have to end it")
+		t.Error("the return host has a session cookie, want none, because sign-out would have to remove it")
 	}
 	for _, c := range u.Client.Jar.Cookies(mesh.address("billing.shop", handoffPath)) {
 		if strings.HasPrefix(c.Name, "__Secure-") {
-			t.Errorf("cookie %s is left", c.Name)
+			t.Errorf("the domain cookie %s remains after the sign-in, want it deleted", c.Name)
 		}
 	}
 
@@ -48,7 +48,7 @@ func TestASignInReturnsOverTheReturnHostOfTheDomain(t *testing.T) {
 	mesh.greeted(u.get(mesh.url("us", "wiki.docs", "/")))
 	for _, hop := range u.hops[before:] {
 		if !strings.Contains(hop, ".localhost") {
-			t.Errorf("asked the identity provider again: %q", hop)
+			t.Errorf("signing in to a second domain was redirected to %q, want no visit to the identity provider", hop)
 		}
 	}
 
@@ -113,16 +113,16 @@ func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
 			u := mesh.user()
 			own := u.ticketURL(mesh.url("eu", "billing.shop", "/"), ana)
 			if !strings.HasPrefix(own, mesh.url("eu", "auth.shop", handoffPath)) {
-				t.Fatalf("the ticket goes to %s", own)
+				t.Fatalf("ticket URL = %s, want the hand-off endpoint of the return host auth.shop", own)
 			}
 
 			page := u.get(spoil(t, mesh, u, own, u.ticketURL(mesh.url("eu", "wiki.docs", "/"), ana)))
 			mesh.refused(page, http.StatusBadRequest, "cannot be completed")
 			if page.Request.URL.Query().Has("ticket") || page.Request.URL.Query().Has("binding") {
-				t.Errorf("a page is shown under %s", page.Request.URL)
+				t.Errorf("the error page is served at %s, want a URL without ticket or binding", page.Request.URL)
 			}
 			if _, has := u.Cookie(mesh.url("eu", "billing.shop", "/"), session.CookieName); has {
-				t.Error("a session was begun")
+				t.Error("the tampered ticket gave a session on billing.shop, want none")
 			}
 		})
 	}
@@ -145,7 +145,8 @@ func TestAReturnHostServesNothingElse(t *testing.T) {
 		for _, host := range []string{"auth.shop", "auth.docs"} {
 			if page := mesh.user().get(mesh.url("eu", host, path)); page.StatusCode != status ||
 				page.Request.URL.Host != mesh.address(host, "").Host {
-				t.Errorf("%s%s: %d at %s, want %d there", host, path, page.StatusCode, page.Request.URL, status)
+				t.Errorf("GET of host %s, path %s: status %d at %s, want %d on the same host",
+					host, path, page.StatusCode, page.Request.URL, status)
 			}
 		}
 	}
@@ -154,6 +155,6 @@ func TestAReturnHostServesNothingElse(t *testing.T) {
 	u.stopAt("/.iapmesh/routes")
 	if to := u.get(mesh.url("eu", "auth.shop", "/")).Header.Get("Location"); to !=
 		mesh.url("eu", "auth.mesh", "/.iapmesh/routes") {
-		t.Errorf("its first page leads to %q", to)
+		t.Errorf("the return host's root redirects to %q, want the portal", to)
 	}
 }

@@ -110,7 +110,8 @@ func (p *samlProvider) register(replace ...string) {
 	w := httptest.NewRecorder()
 	p.ServeHTTP(w, r)
 	if w.Code != http.StatusNoContent {
-		p.mesh.t.Fatalf("the provider takes our metadata with %d: %s\n%s", w.Code, w.Body, body(p.mesh.t, metadata))
+		p.mesh.t.Fatalf("registering the mesh's metadata: status = %d, want 204; response: %s\nmetadata: %s",
+			w.Code, w.Body, body(p.mesh.t, metadata))
 	}
 }
 
@@ -119,8 +120,8 @@ func (u *user) form(page *http.Response, fields map[string]string) *http.Respons
 	u.mesh.t.Helper()
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		u.mesh.t.Fatalf("%s answers %d with %d forms: %v: %s", page.Request.URL, page.StatusCode, len(forms), err,
-			body(u.mesh.t, page))
+		u.mesh.t.Fatalf("page %s (status %d) has %d forms (error %v), want 1: %s",
+			page.Request.URL, page.StatusCode, len(forms), err, body(u.mesh.t, page))
 	}
 	next, err := u.Submit(u.mesh.t.Context(), page, forms[0], fields)
 	if err != nil {
@@ -147,13 +148,13 @@ func TestAUserSignsInWithSAML(t *testing.T) {
 
 	g := mesh.greeted(u.form(p.answer(u, hr), nil))
 	if g.URI != "/people?q=a" || g.Email != ana || g.Subject != "corp/"+ana || !g.Allowed {
-		t.Errorf("greeted as %+v", g)
+		t.Errorf("identity = %+v, want ana from corp, allowed, at /people?q=a", g)
 	}
 	if again := mesh.greeted(u.get(mesh.url("us", "billing.shop", "/"))); again.Session != g.Session {
 		t.Errorf("session %s in the other region, want %s", again.Session, g.Session)
 	}
 	if _, has := u.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); !has {
-		t.Error("no session on the sign-in host")
+		t.Error("the sign-in host has no session cookie after the sign-in, want one")
 	}
 }
 
@@ -187,7 +188,7 @@ func TestASAMLAnswerCountsOnceInTheBrowserThatAskedForIt(t *testing.T) {
 	thief.get(hr) // gives the thief a sign-in attempt of their own
 	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
 	if _, has := thief.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
-		t.Error("another browser got a session")
+		t.Error("another browser got a session from the SAML response, want none")
 	}
 
 	mesh.greeted(u.form(answer, nil))
@@ -214,10 +215,11 @@ func TestASignInBegunAtTheSAMLProviderBeginsAgainHere(t *testing.T) {
 		u := mesh.user()
 		asked := u.form(p.answer(u, p.server.URL+"/login/mesh"), nil)
 		if _, has := u.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
-			t.Errorf("%s: an answer that nobody asked for signs in", name)
+			t.Errorf("%s: an unsolicited SAML response gave a session, want none", name)
 		}
 		if page := u.form(asked, nil); page.StatusCode != http.StatusOK || page.Request.URL.String() != test.want {
-			t.Errorf("%s: arrived at %s (%d), want %s", name, page.Request.URL, page.StatusCode, test.want)
+			t.Errorf("%s: the sign-in ended at %s with status %d, want %s with 200",
+				name, page.Request.URL, page.StatusCode, test.want)
 		}
 	}
 }
@@ -230,7 +232,7 @@ func TestAnAnswerThatTookTooLongAsksAgain(t *testing.T) {
 	answer := p.answer(u, mesh.url("eu", "billing.shop", "/"))
 	mesh.clock.Add(601)
 	if page := u.form(answer, nil); !strings.HasPrefix(page.Request.URL.String(), p.server.URL+"/sso?") {
-		t.Errorf("arrived at %s, want the provider again", page.Request.URL)
+		t.Errorf("the late response led to %s, want the provider's /sso again", page.Request.URL)
 	}
 }
 
@@ -245,7 +247,7 @@ func TestSigningOutSignsOutAtTheSAMLProviderToo(t *testing.T) {
 	mesh.refused(page, http.StatusOK, "will now be signed out of corp, too")
 	mesh.refused(u.get(next(page)), http.StatusOK, "You are signed out of corp, too")
 	if sessions, err := p.Store.List("/sessions/"); err != nil || len(sessions) != 0 {
-		t.Errorf("sessions at the provider: %v, %v", sessions, err)
+		t.Errorf("sessions at the provider after sign-out = %v (error %v), want none", sessions, err)
 	}
 }
 
@@ -268,7 +270,7 @@ func TestAnotherAccountMeansAnotherSignInThere(t *testing.T) {
 	}
 	if text, err := io.ReadAll(flate.NewReader(bytes.NewReader(request))); err != nil ||
 		!strings.Contains(string(text), `ForceAuthn="true"`) {
-		t.Errorf("the provider is asked by %s: %v", text, err)
+		t.Errorf("AuthnRequest = %s (error %v), want ForceAuthn=\"true\"", text, err)
 	}
 }
 
@@ -292,7 +294,7 @@ func TestASAMLProviderMayChangeItsKey(t *testing.T) {
 		mesh.refused(u.form(p.answer(u, hr), nil), http.StatusForbidden, "sent an invalid response")
 	}
 	if n := p.fetched.Load(); n != before {
-		t.Errorf("the metadata was read %d times within a minute", n-before)
+		t.Errorf("the metadata was fetched again %d times within a minute, want 0", n-before)
 	}
 
 	mesh.clock.Add(61)
@@ -310,7 +312,7 @@ func TestAProviderThatTakesOnlyForms(t *testing.T) {
 
 	ask := p.answer(u, hr)
 	if policy := ask.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "form-action https:;") {
-		t.Errorf("policy %q: a browser would not send the form", policy)
+		t.Errorf("Content-Security-Policy = %q, want form-action https: so that browsers submit the form", policy)
 	}
 	first := mesh.greeted(u.form(u.form(ask, nil), nil))
 
@@ -320,7 +322,8 @@ func TestAProviderThatTakesOnlyForms(t *testing.T) {
 	page = u.form(page, map[string]string{"user": "ana", "password": samlPassword})
 	if second := mesh.greeted(u.form(page, nil)); second.Session == first.Session ||
 		mesh.views.Load().Keyring.Revocations[keyring.RevokeSession][first.Session] == nil {
-		t.Errorf("session %s after %s, which was not ended", second.Session, first.Session)
+		t.Errorf("session after switching accounts = %s, want a new one, and the first session %s revoked",
+			second.Session, first.Session)
 	}
 }
 
@@ -357,20 +360,21 @@ func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {
 
 	page := u.get(p.server.URL + "/logout")
 	if page.StatusCode != http.StatusOK || !strings.HasPrefix(page.Request.URL.String(), p.server.URL) {
-		t.Errorf("arrived at %s (%d): %s", page.Request.URL, page.StatusCode, body(t, page))
+		t.Errorf("the logout ended at %s with status %d, want 200 at the provider; page: %s",
+			page.Request.URL, page.StatusCode, body(t, page))
 	}
 
 	who := mesh.ended.who
 	if len(who) != 1 || mesh.ended.by[0] != "corp" || who[0].Subject != "corp/"+ana || who[0].Session == "" ||
 		who[0].Session != kept.ProviderSession {
-		t.Fatalf("ended %+v, want session %q", who, kept.ProviderSession)
+		t.Fatalf("ended sessions = %+v, want only ana's session %q, ended by corp", who, kept.ProviderSession)
 	}
 
 	u.goOn()
 	u.stopAt("/slo")
 	u.get(request)
 	if len(mesh.ended.who) != 1 {
-		t.Error("a request counts twice")
+		t.Error("a replayed logout request ended sessions again, want it ignored")
 	}
 
 	for name, address := range map[string]string{
@@ -381,7 +385,7 @@ func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {
 	} {
 		mesh.refused(u.get(address), http.StatusBadRequest, "may still be signed in")
 		if len(mesh.ended.who) != 1 {
-			t.Errorf("%s: it counts", name)
+			t.Errorf("an invalid logout request (%s) ended a session, want it ignored", name)
 		}
 	}
 
@@ -397,17 +401,17 @@ func TestApplySaysIfUsersCouldNotSignInWithSAML(t *testing.T) {
 	p := mesh.samlProvider("")
 	spec := mesh.config.Providers["corp"]
 	if got := login.Check(t.Context(), spec, nil); len(got) != 0 {
-		t.Errorf("%q", got)
+		t.Errorf("Check of a working provider = %q, want no warnings", got)
 	}
 
 	other := *spec
 	other.SAML.EntityID = "https://other.example"
 	if got := login.Check(t.Context(), &other, nil); len(got) != 1 || !strings.Contains(got[0], "saml.entity_id") {
-		t.Errorf("another entity ID: %q", got)
+		t.Errorf("Check with another entity ID = %q, want one warning about saml.entity_id", got)
 	}
 
 	p.server.Close()
 	if got := login.Check(t.Context(), spec, nil); len(got) != 1 || !strings.Contains(got[0], "connection refused") {
-		t.Errorf("no answer: %q", got)
+		t.Errorf("Check of a stopped provider = %q, want one warning with \"connection refused\"", got)
 	}
 }

@@ -48,7 +48,8 @@ func TestTheSAMLProviderAnswersASignOutByAForm(t *testing.T) {
 		}
 		mesh.refused(u.form(page, nil), http.StatusOK, "You are signed out of corp, too")
 		if sessions, err := p.Store.List("/sessions/"); err != nil || len(sessions) != 0 {
-			t.Errorf("only forms %t: sessions at the provider: %v, %v", only, sessions, err)
+			t.Errorf("POST binding only = %t: sessions at the provider after sign-out = %v (error %v), want none",
+				only, sessions, err)
 		}
 	}
 }
@@ -65,7 +66,7 @@ func TestTheSAMLProviderAsksForASignOutByAForm(t *testing.T) {
 		asks := u.get(p.server.URL + "/logout")
 		forms, err := dev.Forms(asks)
 		if err != nil || len(forms) != 1 {
-			t.Fatalf("%d forms: %v", len(forms), err)
+			t.Fatalf("the provider's logout page has %d forms (error %v), want 1", len(forms), err)
 		}
 		request, err := base64.StdEncoding.DecodeString(forms[0].Fields["SAMLRequest"])
 		if err != nil {
@@ -83,10 +84,12 @@ func TestTheSAMLProviderAsksForASignOutByAForm(t *testing.T) {
 			page = u.form(page, nil)
 		}
 		if page.StatusCode != http.StatusOK || !strings.HasPrefix(page.Request.URL.String(), p.server.URL) {
-			t.Errorf("only forms %t: arrived at %s (%d): %s", only, page.Request.URL, page.StatusCode, body(t, page))
+			t.Errorf("POST binding only = %t: the logout ended at %s with status %d, want 200 at the provider; page: %s",
+				only, page.Request.URL, page.StatusCode, body(t, page))
 		}
 		if who := mesh.ended.who; len(who) != 1 || who[0].Subject != "corp/"+ana || who[0].Session != kept.ProviderSession {
-			t.Errorf("only forms %t: ended %+v, want session %q", only, who, kept.ProviderSession)
+			t.Errorf("POST binding only = %t: ended sessions = %+v, want only ana's session %q",
+				only, who, kept.ProviderSession)
 		}
 	}
 }
@@ -108,7 +111,7 @@ func TestASAMLValueIsSeveralGroupsOnlyWithASeparator(t *testing.T) {
 
 		u := mesh.user()
 		if got := mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil)); got.Allowed != want {
-			t.Errorf("with %q: %+v", settings, got)
+			t.Errorf("with settings %q: identity = %+v, want allowed = %v", settings, got, want)
 		}
 	}
 }
@@ -131,11 +134,11 @@ func TestTheSettingsNameTheFormatOfTheNameID(t *testing.T) {
 
 		forms, err := dev.Forms(mesh.user().get(mesh.url("eu", "billing.shop", "/")))
 		if err != nil || len(forms) != 1 {
-			t.Fatalf("%d forms: %v", len(forms), err)
+			t.Fatalf("the sign-in page has %d forms (error %v), want 1", len(forms), err)
 		}
 		request, err := base64.StdEncoding.DecodeString(forms[0].Fields["SAMLRequest"])
 		if err != nil || !strings.Contains(string(request), "NameIDPolicy "+tc.want) {
-			t.Errorf("%s, %v, want %s", request, err, tc.want)
+			t.Errorf("AuthnRequest = %s (error %v), want a NameIDPolicy with %s", request, err, tc.want)
 		}
 	}
 }
@@ -187,7 +190,7 @@ func TestApplyWarnsOfEachSAMLSettingThatWillNotWork(t *testing.T) {
 		test.change(&spec)
 		got := login.Check(t.Context(), &spec, nil)
 		if len(got) != min(len(test.want), 1) || !strings.Contains(strings.Join(got, ""), test.want) {
-			t.Errorf("%s: %q, want %q", name, got, test.want)
+			t.Errorf("%s: Check warnings = %q, want one that contains %q (none if that is empty)", name, got, test.want)
 		}
 	}
 }

@@ -69,7 +69,8 @@ func TestSAMLLogoutForAnUnknownAssertion(t *testing.T) {
 
 			who := mesh.ended.who
 			if len(who) == 0 || slices.Contains(who, signins.Who{Session: kept.ProviderSession}) != tc.ends {
-				t.Errorf("ended %+v; the browser has %s", who, kept.ProviderSession)
+				t.Errorf("ended sessions = %+v, want at least one, and the browser's session %s among them = %v",
+					who, kept.ProviderSession, tc.ends)
 			}
 		})
 	}

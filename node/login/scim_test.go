@@ -59,7 +59,7 @@ func scimServer(t testing.TB) (*signedIn, func(method, path, token, body string)
 		mux.ServeHTTP(w, r)
 		answer := map[string]any{}
 		if w.Body.Len() > 0 && json.Unmarshal(w.Body.Bytes(), &answer) != nil {
-			t.Errorf("%s %s: %d %q", method, path, w.Code, w.Body)
+			t.Errorf("%s %s: status %d with body %q, want a JSON body", method, path, w.Code, w.Body)
 		}
 		return w.Code, answer
 	}
@@ -126,24 +126,28 @@ func TestWhatProvidersSendBySCIMEndsSessions(t *testing.T) {
 		status, user := send("POST", "/dev/scim/v2/Users", scimToken, tc.created)
 		id, _ := user["id"].(string)
 		if status != http.StatusCreated || len(users.users) != 3 || id == "" || user["active"] != true {
-			t.Errorf("%s: create: %d %v", name, status, user)
+			t.Errorf("%s: creating the user returned %d %v, want 201 with an ID and active=true, and no session ended",
+				name, status, user)
 			continue
 		}
 
 		if status, again := send("GET", "/dev/scim/v2/Users/"+id, scimToken, ""); status != http.StatusOK ||
 			again["id"] != id || again["userName"] != user["userName"] || again["externalId"] != user["externalId"] {
-			t.Errorf("%s: get: %d %v", name, status, again)
+			t.Errorf("%s: reading the user returned %d %v, want 200 with the same id, userName and externalId",
+				name, status, again)
 		}
 
 		status, user = send(tc.method, "/dev/scim/v2/Users/"+id, scimToken, tc.body)
 		if _, left := users.users["dev/1"]; left == tc.ends || len(users.users) < 2 {
-			t.Errorf("%s: %d %v: signed in are %v", name, status, user, users.users)
+			t.Errorf("%s: after the response %d %v, signed-in users = %v; want dev/1 signed out = %v and the others still signed in",
+				name, status, user, users.users, tc.ends)
 		}
 		if tc.method == "DELETE" && status == http.StatusNoContent {
 			continue
 		}
 		if status != http.StatusOK || user["id"] != id || user["active"] != !tc.ends {
-			t.Errorf("%s: %d %v", name, status, user)
+			t.Errorf("%s: the change returned %d %v, want 200 with the same ID, and the user inactive = %v",
+				name, status, user, tc.ends)
 		}
 	}
 }
@@ -167,7 +171,8 @@ func TestASCIMSearchFindsWhoIsSignedIn(t *testing.T) {
 		status, list := send("GET", "/dev/scim/v2/Users?startIndex=1&count=100&filter="+url.QueryEscape(filter), scimToken, "")
 		if total, ok := list["totalResults"].(float64); ok != (want >= 0) || ok && total != want ||
 			!ok && status != http.StatusBadRequest {
-			t.Errorf("%s: %d %v", filter, status, list)
+			t.Errorf("search with filter %s returned %d %v, want totalResults %v (-1 means status 400)",
+				filter, status, list, want)
 		}
 		if want != 1 {
 			continue
@@ -176,7 +181,8 @@ func TestASCIMSearchFindsWhoIsSignedIn(t *testing.T) {
 		found, _ := list["Resources"].([]any)[0].(map[string]any)
 		id, _ := found["id"].(string)
 		if status, _ := send("DELETE", "/dev/scim/v2/Users/"+id, scimToken, ""); status != http.StatusNoContent || len(users.users) != 0 {
-			t.Errorf("%s: delete %v: %d", filter, found, status)
+			t.Errorf("filter %s: deleting the found user %v returned %d, want 204 and the user signed out",
+				filter, found, status)
 		}
 		users.users = map[string][]string{"dev/1": {"1", `a"na@example.com`}}
 	}
@@ -214,13 +220,14 @@ func TestSCIMRefuses(t *testing.T) {
 		users.users, users.fails = map[string][]string{"dev/1": {"ana"}}, tc.fails
 		status, answer := send(tc.method, tc.path, tc.token, tc.body)
 		if status != tc.want || answer["detail"] == "" || len(users.users) != 1 {
-			t.Errorf("%s: %d %v", name, status, answer)
+			t.Errorf("%s: response = %d %v, want status %v with a detail, and the user still signed in",
+				name, status, answer, tc.want)
 		}
 	}
 
 	for _, kind := range []string{"ServiceProviderConfig", "Schemas", "ResourceTypes", "Groups"} {
 		if status, answer := send("GET", "/dev/scim/v2/"+kind, scimToken, ""); status != 200 || answer["schemas"] == nil {
-			t.Errorf("%s: %d %v", kind, status, answer)
+			t.Errorf("GET %s: response = %d %v, want 200 with schemas", kind, status, answer)
 		}
 	}
 }

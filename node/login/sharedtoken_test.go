@@ -52,10 +52,10 @@ func TestFailedDexSignInDeliversOnlyItsToken(t *testing.T) {
 			select {
 			case in := <-mesh.ended.kept:
 				if in.RefreshToken != e.refreshToken || in.Identity.Subject != "dev/1" || in.RenewalKey != "" {
-					t.Errorf("the leader got %v", in)
+					t.Errorf("sign-in delivered to the leader = %v, want dev/1 with the new refresh token and no renewal key", in)
 				}
 			case <-time.After(time.Minute):
-				t.Error("the leader got no token")
+				t.Error("timed out waiting until the leader has received the refresh token")
 			}
 		})
 	}
@@ -73,7 +73,7 @@ func TestConsoleDoesNotReplaceDexToken(t *testing.T) {
 		err = d.Ask(w, httptest.NewRequest(http.MethodGet, "/", nil), view, q)
 	}
 	if to := w.Header().Get("Location"); err != nil || strings.Contains(to, "offline_access") {
-		t.Errorf("the console redirects to %s: %v", to, err)
+		t.Errorf("the console redirects to %s (error %v), want a request without offline_access", to, err)
 	}
 
 	u, scopes := mesh.user(), ""
@@ -83,6 +83,6 @@ func TestConsoleDoesNotReplaceDexToken(t *testing.T) {
 	}
 	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
 	if !strings.Contains(scopes, "offline_access") {
-		t.Errorf("an application's sign-in requests %q", scopes)
+		t.Errorf("an application's sign-in requests the scopes %q, want offline_access among them", scopes)
 	}
 }

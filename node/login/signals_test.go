@@ -116,7 +116,7 @@ func (r *reportTest) run(task func(context.Context) error) {
 func (r *reportTest) ends(want signins.Who) {
 	r.mesh.t.Helper()
 	if got := <-r.ended; got != want {
-		r.mesh.t.Errorf("ended %+v, want %+v", got, want)
+		r.mesh.t.Errorf("ended sessions of %+v, want %+v", got, want)
 	}
 }
 
@@ -132,7 +132,7 @@ func TestLogoutTokensOfKeycloak(t *testing.T) {
 				"http://schemas.openid.net/event/backchannel-logout": struct{}{}}})
 		form := url.Values{"logout_token": {token}}.Encode()
 		if got := r.post("backchannel_logout", "application/x-www-form-urlencoded", form); got != want {
-			t.Fatalf("%s: status %d", sid, got)
+			t.Fatalf("logout of session %s: status = %d, want %v", sid, got, want)
 		}
 		r.ends(signins.Who{Subject: "dev/1", Session: sid})
 	}
@@ -149,7 +149,7 @@ func TestSharedSignalsOfAuthentik(t *testing.T) {
 				{"format": "account", "uri": "acct:` + ana + `"}]}`: {Subject: "dev/1"},
 		} {
 			if got := r.post("events", "application/secevent+jwt", r.event(subject)); got != http.StatusAccepted {
-				t.Fatalf("issuer %s: status %d", issuer, got)
+				t.Fatalf("event with the issuer configured as %s: status = %d, want 202", issuer, got)
 			}
 			r.ends(want)
 		}
@@ -216,7 +216,8 @@ func TestApplyWarnsOfSharedSignalsThatCannotArrive(t *testing.T) {
 		all := r.reports.Refresher.Check(t.Context(), r.mesh.views.Load(), r.mesh.config.Providers["dev"], nil)
 		got := strings.Join(slices.DeleteFunc(all, func(w string) bool { return !strings.HasPrefix(w, "shared_") }), "")
 		if (got == "") != (tc.want == "") || !strings.Contains(got, tc.want) {
-			t.Errorf("%s with %s: %q, want %q", tc.settings, tc.methods, got, tc.want)
+			t.Errorf("settings %s with delivery methods %s: warnings = %q, want them to contain %q (none if that is empty)",
+				tc.settings, tc.methods, got, tc.want)
 		}
 	}
 }

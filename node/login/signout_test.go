@@ -19,7 +19,7 @@ func (u *user) signOut(host string) *http.Response {
 	page := u.get(u.mesh.url("eu", host, signOutPath))
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		u.mesh.t.Fatalf("%s: %d forms: %v", host, len(forms), err)
+		u.mesh.t.Fatalf("the sign-out page of %s has %d forms (error %v), want 1", host, len(forms), err)
 	}
 	page, err = u.Submit(u.mesh.t.Context(), page, forms[0], nil)
 	if err != nil {
@@ -44,32 +44,32 @@ func TestSigningOutEndsTheSessionEverywhere(t *testing.T) {
 	confirm := u.get(mesh.url("eu", "billing", signOutPath))
 	if mesh.refused(confirm, http.StatusOK, ana); !strings.Contains(confirm.Header.Get("Content-Security-Policy"),
 		"form-action 'self' https://auth.localhost:"+mesh.port("eu")+";") {
-		t.Errorf("policy %q: a browser would stop on the way to the sign-in host",
+		t.Errorf("Content-Security-Policy = %q, want form-action to allow the sign-in host",
 			confirm.Header.Get("Content-Security-Policy"))
 	}
 	if !u.has("billing") {
-		t.Error("a link signed the user out")
+		t.Error("opening the sign-out page removed the session cookie, want it kept until the user confirms")
 	}
 
 	page := u.signOut("billing")
 	mesh.refused(page, http.StatusOK, "ended in every region")
 	if page.Request.URL.Host != "auth.localhost:"+mesh.port("eu") {
-		t.Errorf("arrived at %s", page.Request.URL)
+		t.Errorf("the sign-out ended at %s, want the sign-in host", page.Request.URL)
 	}
 	if u.has("billing") || u.has("auth") {
-		t.Error("cookies are left")
+		t.Error("session cookies remain after sign-out, want none")
 	}
 
 	for _, host := range []string{"billing", "wiki"} {
 		if page := u.get(mesh.url("us", host, "/")); page.StatusCode != http.StatusFound {
-			t.Errorf("%s still answers %d", host, page.StatusCode)
+			t.Errorf("status of %s in the other region after the sign-out = %d, want 302", host, page.StatusCode)
 		}
 	}
 
 	records := mesh.auditLog.all()
 	if last := records[len(records)-1]; last.Kind != audit.KindSignOut || last.Actor.SessionID != g.Session ||
 		last.Detail["ended"] != "every region" {
-		t.Errorf("record %+v", last)
+		t.Errorf("last audit record = %+v, want a sign-out of the session in every region", last)
 	}
 	mesh.refused(u.signOut("billing"), http.StatusOK, "There is no session on this host")
 }
@@ -113,7 +113,7 @@ func TestSigningOutEndsEarlierSessionsOfTheBrowser(t *testing.T) {
 				u.keep(mesh.url("eu", host, "/"), session.CookieName, "")
 			}
 			if again := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana)); again.Session == first.Session {
-				t.Fatal("the second sign-in began no session")
+				t.Fatal("the second sign-in reused the first session, want a new one")
 			}
 
 			mesh.refused(u.signOut(at), http.StatusOK, "ended in every region")
@@ -121,7 +121,7 @@ func TestSigningOutEndsEarlierSessionsOfTheBrowser(t *testing.T) {
 			u.stopAt("/.iapmesh/sign_in")
 			for _, host := range []string{"billing", "wiki"} {
 				if page := u.get(mesh.url("eu", host, "/")); page.StatusCode != http.StatusFound {
-					t.Errorf("%s still answers %d", host, page.StatusCode)
+					t.Errorf("status of %s after the sign-out = %d, want 302", host, page.StatusCode)
 				}
 			}
 
@@ -145,7 +145,7 @@ func TestSigningOutWithoutALeaderSaysWhatItCouldNotDo(t *testing.T) {
 
 	mesh.refused(u.signOut("billing"), http.StatusOK, "could not be notified yet")
 	if u.has("billing") || u.has("auth") {
-		t.Error("cookies are left")
+		t.Error("session cookies remain after sign-out, want none")
 	}
 }
 
@@ -179,7 +179,7 @@ func TestNobodyIsSignedOutFromOutside(t *testing.T) {
 		}
 		_ = page.Body.Close()
 		if page.StatusCode != http.StatusForbidden {
-			t.Errorf("%s: answers %d", name, page.StatusCode)
+			t.Errorf("sign-out POST (%s): status = %d, want 403", name, page.StatusCode)
 		}
 	}
 
@@ -198,6 +198,6 @@ func TestNobodyIsSignedOutFromOutside(t *testing.T) {
 	}
 	mesh.refused(u.get(at.String()), http.StatusOK, "You are still signed in here")
 	if !u.has("billing") || !u.has("auth") {
-		t.Error("a session was ended from outside")
+		t.Error("the attacker's completion link removed the user's session cookie, want it kept")
 	}
 }

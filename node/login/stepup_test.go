@@ -63,24 +63,24 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 
 			got := u.get(mesh.stepUpURL(tc.way))
 			if asked := len(e.prompts); asked != 1 || <-e.prompts != tc.prompt {
-				t.Errorf("the provider was asked %d times, or not with prompt %q", asked, tc.prompt)
+				t.Errorf("the provider got %d authorization requests, want exactly 1, with prompt %q", asked, tc.prompt)
 			}
 			if tc.want == "" {
 				if after := mesh.greeted(got); after.Session == before.Session || after.URI != "/x?y" {
-					t.Errorf("want a new sign-in that leads back: %+v", after)
+					t.Errorf("identity after the step-up = %+v, want a new session at /x?y", after)
 				}
 				return
 			}
 
 			mesh.refused(got, http.StatusForbidden, tc.want)
 			if code := got.Header.Get(page.ResponseHeader); code != "step_up_failed" {
-				t.Errorf("the answer is %q", code)
+				t.Errorf("response code header = %q, want step_up_failed", code)
 			}
 			if why := mesh.failures.all(); len(why) != 1 || !strings.HasPrefix(why[0].Reason, "step-up: asked for") {
-				t.Errorf("the records: %+v", why)
+				t.Errorf("audit records of failures = %+v, want one whose reason begins with \"step-up: asked for\"", why)
 			}
 			if after := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); after.Session != before.Session {
-				t.Error("the earlier session is gone")
+				t.Error("the failed step-up replaced the earlier session, want it kept")
 			}
 		})
 	}
@@ -93,7 +93,7 @@ func TestLongStepUpLeadsBackToALongAddress(t *testing.T) {
 	way := strings.Repeat("acr="+strings.Repeat("c", 200)+",", 7) + "mfa"
 	at := mesh.url("eu", "billing", "/.iapmesh/sign_in?"+url.Values{"rd": {address}, "step_up": {way}}.Encode())
 	if got := mesh.greeted(mesh.user().signIn(at, ana)); got.URI != address {
-		t.Errorf("the browser is at %s", got.URI)
+		t.Errorf("the step-up ended at %s, want the original long URI", got.URI)
 	}
 }
 
@@ -104,7 +104,7 @@ func TestStepUpAsksTheProviderOfTheSession(t *testing.T) {
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	form := u.get(mesh.url("eu", "wiki", "/.iapmesh/sign_in?step_up=mfa")) // wiki accepts two providers
 	if at := "https://" + form.Request.URL.Host; at != mesh.idps["dev"].server.URL {
-		t.Errorf("the browser is at %s: %s", at, body(t, form))
+		t.Errorf("the step-up led to %s, want the session's provider dev; page: %s", at, body(t, form))
 	}
 }
 
@@ -118,7 +118,7 @@ func TestPageForAnIngressOffersOnlyWhatIsValid(t *testing.T) {
 	text := body(t, shown)
 	words, _, _ := strings.Cut(text, "<a ")
 	if !strings.Contains(text, "sign_in?rd=%2Fx%3Fy&amp;step_up=mfa") || strings.Contains(words, "555") {
-		t.Errorf("the page lacks a link, or shows the text of its address: %s", text)
+		t.Errorf("want a step-up link on the page, and no text copied from the query; page: %s", text)
 	}
 
 	for _, query := range []string{"rd=/x", "rd=/x&step_up=other", "rd=//evil.example/&step_up=mfa",
@@ -127,7 +127,7 @@ func TestPageForAnIngressOffersOnlyWhatIsValid(t *testing.T) {
 	}
 	mesh.refused(u.get(mesh.stepUpURL("all")), http.StatusBadRequest, "This link is not valid")
 	if len(u.hops) > 0 {
-		t.Errorf("the browser was redirected: %v", u.hops)
+		t.Errorf("redirects = %v, want none", u.hops)
 	}
 }
 
@@ -138,6 +138,6 @@ func TestPortalListsWhatAStepUpOpens(t *testing.T) {
 		"[dev/nobody], mfa: 1h").Replace(mesh.yaml()))
 	text := body(t, mesh.user().signIn(mesh.url("eu", "auth", "/.iapmesh/sign_in?provider=dev"), ana))
 	if !strings.Contains(text, "billing.localhost") || strings.Contains(text, "wiki.localhost") {
-		t.Errorf("want billing, and not wiki: %s", text)
+		t.Errorf("want the portal to list billing but not wiki; page: %s", text)
 	}
 }

@@ -21,7 +21,7 @@ func TestEveryTabArrives(t *testing.T) {
 	for i, tab := range tabs {
 		forms, err := dev.Forms(tab)
 		if err != nil || len(forms) != 1 {
-			t.Fatalf("tab %d: %d forms: %v", i, len(forms), err)
+			t.Fatalf("the login page in tab %d has %d forms (error %v), want 1", i, len(forms), err)
 		}
 		page, err := u.Submit(t.Context(), tab, forms[0],
 			map[string]string{"username": ana, "password": mesh.password(ana)})
@@ -30,7 +30,7 @@ func TestEveryTabArrives(t *testing.T) {
 		}
 		got := mesh.greeted(page)
 		if want := fmt.Sprintf("/tab%d?x=%d", i, i); got.URI != want {
-			t.Errorf("tab %d arrives at %s", i, got.URI)
+			t.Errorf("tab %d ended at %s, want %s", i, got.URI, want)
 		}
 	}
 }
@@ -47,7 +47,7 @@ func TestABrowserWithoutCookiesIsNotSentInCircles(t *testing.T) {
 	page := u.get(at)
 	mesh.refused(page, http.StatusBadRequest, "cannot be completed")
 	if got := links(t, page); len(got) != 1 || got[0] != at {
-		t.Errorf("links %q", got)
+		t.Errorf("links on the error page = %q, want only the original URL", got)
 	}
 }
 
@@ -61,6 +61,6 @@ func TestAClientWithoutRefreshTokensCanSignInUsers(t *testing.T) {
 
 	mesh.greeted(mesh.user().get(mesh.url("eu", "billing", "/")))
 	if n := len(e.prompts); n != 2 {
-		t.Errorf("the provider was asked %d times", n)
+		t.Errorf("the provider got %d authorization requests, want 2", n)
 	}
 }

@@ -51,7 +51,8 @@ func TestASignInLinkLeadsToNoStranger(t *testing.T) {
 		page := u.get(mesh.url("eu", "billing", "/.iapmesh/sign_in?rd="+url.QueryEscape(rd)))
 		if page.StatusCode != http.StatusBadRequest {
 			location, _ := page.Location()
-			t.Errorf("%s: %q leads on with %d to %v", name, rd, page.StatusCode, location)
+			t.Errorf("%s: sign-in link with rd=%q returned status %d and location %v, want 400",
+				name, rd, page.StatusCode, location)
 		}
 	}
 }
@@ -81,7 +82,7 @@ func TestASignInLinkLeadsBackToItsTarget(t *testing.T) {
 			}
 			mesh.greeted(page)
 			if got := page.Request.URL.String(); got != test.want {
-				t.Errorf("arrived at %s, want %s", got, test.want)
+				t.Errorf("the sign-in ended at %s, want %s", got, test.want)
 			}
 		})
 	}
@@ -98,7 +99,7 @@ func TestTheHostHeaderIsTakenApartOneWay(t *testing.T) {
 	} {
 		host, port, ok := login.SplitHost(in)
 		if got := host + " " + port; ok != (want != "") || ok && got != want {
-			t.Errorf("%q: %q, %v", in, got, ok)
+			t.Errorf("SplitHost(%q) = %q, %v, want %q (rejected if that is empty)", in, got, ok, want)
 		}
 	}
 }
@@ -118,28 +119,31 @@ func FuzzReturnAddress(f *testing.F) {
 
 		u, err := url.Parse(out)
 		if err != nil {
-			t.Fatalf("%q: %q: %v", address, out, err)
+			t.Fatalf("ParseReturn(%q) = %q, which is not a valid URL: %v", address, out, err)
 		}
 
 		if u.Scheme != "https" || u.User != nil || u.Fragment != "" || u.Port() != "8443" ||
 			!strings.HasPrefix(u.Path, "/") || strings.HasPrefix(u.Path, "//") {
-			t.Errorf("%q leads to %q", address, out)
+			t.Errorf("ParseReturn(%q) = %q, want an https URL on port 8443 with a path that starts with one slash, and no user or fragment",
+				address, out)
 		}
 		if strings.ContainsAny(out, " \t\r\n\\\x00#") {
-			t.Errorf("%q leads to %q, which browsers read in their own way", address, out)
+			t.Errorf("ParseReturn(%q) = %q, want no whitespace, backslash, NUL or #, which browsers parse differently",
+				address, out)
 		}
 		if host, _, ok := login.SplitHost(u.Host); !ok || strings.HasPrefix(address, "/") &&
 			host != "billing.localhost" {
-			t.Errorf("%q leads to host %q", address, u.Host)
+			t.Errorf("ParseReturn(%q) has the host %q, want a valid host, and the current one for a relative address",
+				address, u.Host)
 		}
 
 		again, err := login.ParseReturn(u.Hostname(), u.RequestURI(), ":8443")
 		if err != nil {
-			t.Fatalf("%q: read again: %v", out, err)
+			t.Fatalf("ParseReturn rejects its own output %q: %v", out, err)
 		}
 		if v, err := url.Parse(again); err != nil || v.Host != u.Host || v.Path != u.Path ||
 			v.RawQuery != u.RawQuery {
-			t.Errorf("%q: read again %q: %v", out, again, err)
+			t.Errorf("parsing the output %q again gives %q (error %v), want the same host, path and query", out, again, err)
 		}
 	})
 }

@@ -41,18 +41,19 @@ func TestThePortalShowsTheOrganizationAndIcons(t *testing.T) {
 	page := u.get(mesh.url("us", "auth", "/"))
 	text, source := body(t, page), "data:image/svg+xml;base64,"+base64.StdEncoding.EncodeToString([]byte(image))
 	if got := found(` src="([^"]*)"`, text); !slices.Equal(got, []string{source, source}) {
-		t.Errorf("the page loads %q, want the logo and one icon", got)
+		t.Errorf("image sources on the portal = %q, want the logo and one icon", got)
 	}
 
 	initials := slices.Sorted(slices.Values(found(`class="icon c[0-7]"[^>]*>([^<]*)`, text)))
 	if want := []string{"AW", "B", "HR", "O", "R", "ÉR"}; !slices.Equal(initials, want) {
-		t.Errorf("initials %q, want %q", initials, want)
+		t.Errorf("initials on the portal's tiles = %q, want %q", initials, want)
 	}
 
 	policy := page.Header.Get("Content-Security-Policy")
 	if !strings.Contains(text, "<strong>Smith &amp; &lt;Sons&gt;</strong>") ||
 		!strings.Contains(policy, "img-src data:;") {
-		t.Errorf("policy %q of %s", policy, text)
+		t.Errorf("want img-src data: in the Content-Security-Policy %q, and the escaped organization name on the page: %s",
+			policy, text)
 	}
 }
 
@@ -65,7 +66,7 @@ func TestThePortalHasASearchOnlyForManyApplications(t *testing.T) {
 		yaml += openRoute(fmt.Sprint("r", n), fmt.Sprintf("hosts: [r%d.localhost], answer: {status: 200}", n))
 		mesh.apply(yaml)
 		if has := strings.Contains(body(t, u.get(mesh.url("us", "auth", "/"))), `role="search"`); has != (n == 13) {
-			t.Errorf("with %d applications, there is a search box: %t", n, has)
+			t.Errorf("with %d applications, search box shown = %t, want it shown only for 13", n, has)
 		}
 	}
 }
@@ -101,7 +102,7 @@ func TestThePortalShowsCommandsThatAreSafeToPaste(t *testing.T) {
 	} {
 		page := body(t, u.get(mesh.url("us", "auth", "/.iapmesh/routes?q="+url.QueryEscape(asked))))
 		if got := found(`class="copy"><code>([^<]*)`, page); !slices.Equal(got, want) {
-			t.Errorf("search for %q: commands %q, want %q", asked, got, want)
+			t.Errorf("portal search for %q: commands = %q, want %q", asked, got, want)
 		}
 	}
 }

@@ -47,19 +47,19 @@ func TestAfterASignInTheFirstCallToAnotherHostWorks(t *testing.T) {
 
 			g := mesh.greeted(u.signIn(mesh.url("eu", "billing."+domain, "/x?y=a%26b"), ana))
 			if g.URI != "/x?y=a%26b" {
-				t.Errorf("arrived at %s", g.URI)
+				t.Errorf("the sign-in ended at %s, want /x?y=a%%26b", g.URI)
 			}
 			if got := u.hostsAndPaths(len(back)); !slices.Equal(got, back) {
-				t.Errorf("the way back was %q, want %q", got, back)
+				t.Errorf("last redirects of the sign-in = %q, want %q", got, back)
 			}
 			if api := mesh.greeted(u.fetch(mesh.url("eu", "wiki."+domain, "/"))); api.Session != g.Session {
-				t.Errorf("another session: %+v", api)
+				t.Errorf("identity at wiki = %+v, want the same session as at billing", api)
 			}
 
 			mesh.refused(u.signOut("wiki."+domain), http.StatusOK, "ended in every region")
 			for _, host := range []string{"billing.", "wiki."} {
 				if page := u.fetch(mesh.url("eu", host+domain, "/")); page.StatusCode != http.StatusFound {
-					t.Errorf("%s answers %d after the sign-out", host, page.StatusCode)
+					t.Errorf("status of %s after the sign-out = %d, want 302", host, page.StatusCode)
 				}
 			}
 		})
@@ -78,10 +78,10 @@ func TestAHostThatAcceptsAnotherProviderIsLeftOut(t *testing.T) {
 	}
 
 	if g := mesh.greeted(page); g.URI != "/x" || g.Email != ana {
-		t.Errorf("greeted as %+v", g)
+		t.Errorf("identity = %+v, want ana at /x", g)
 	}
 	if u.has("billing.mesh") {
-		t.Error("billing has a session of a provider that it does not accept")
+		t.Error("billing got a session from a provider that it does not accept, want none")
 	}
 }
 
@@ -91,7 +91,7 @@ func TestAnAddressThatIsTooLongToTravelIsStillReached(t *testing.T) {
 	mesh.together("mesh")
 	long := "/x?y=" + strings.Repeat("%2F", 500)
 	if g := mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing.mesh", long), ana)); g.URI != long {
-		t.Errorf("arrived at %s", g.URI)
+		t.Errorf("the sign-in ended at %s, want the original long URI", g.URI)
 	}
 }
 
@@ -125,7 +125,7 @@ func TestSigningInTogetherLeadsOnlyToHostsOfTheList(t *testing.T) {
 		u := mesh.user()
 		if g := mesh.greeted(u.signIn(mesh.url("eu", "wiki.mesh", togetherPath+"?rd="+billing), ana)); g.URI != "/" ||
 			!u.has("wiki.mesh") {
-			t.Errorf("greeted as %+v", g)
+			t.Errorf("identity after following a valid link = %+v, want to end at /, with a session on wiki.mesh too", g)
 		}
 	})
 }

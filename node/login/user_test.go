@@ -95,7 +95,8 @@ func (u *user) ticketURL(address, username string) string {
 	page := u.signIn(address, username)
 	location, err := page.Location()
 	if err != nil || location.Path != handoffPath {
-		u.mesh.t.Fatalf("no ticket: %d %s: %v", page.StatusCode, body(u.mesh.t, page), err)
+		u.mesh.t.Fatalf("the sign-in ended with status %d and page %s (location error %v), want a redirect to the hand-off URL",
+			page.StatusCode, body(u.mesh.t, page), err)
 	}
 	return location.String()
 }
@@ -116,7 +117,8 @@ func (mesh *testMesh) greeted(page *http.Response) greeting {
 	mesh.t.Helper()
 	var g greeting
 	if page.StatusCode != http.StatusOK || json.Unmarshal([]byte(body(mesh.t, page)), &g) != nil {
-		mesh.t.Fatalf("%s answers %d, not the application: %s", page.Request.URL, page.StatusCode, body(mesh.t, page))
+		mesh.t.Fatalf("%s returned status %d, want 200 with the application's JSON response; body: %s",
+			page.Request.URL, page.StatusCode, body(mesh.t, page))
 	}
 	return g
 }
@@ -126,17 +128,18 @@ func (mesh *testMesh) greeted(page *http.Response) greeting {
 func (mesh *testMesh) refused(page *http.Response, status int, text string) {
 	mesh.t.Helper()
 	if page.StatusCode != status || !strings.Contains(body(mesh.t, page), text) {
-		mesh.t.Errorf("%s answers %d: %s, want %d with %q", page.Request.URL.Path, page.StatusCode, body(mesh.t, page),
-			status, text)
+		mesh.t.Errorf("%s returned status %d with page %s, want %d with %q",
+			page.Request.URL.Path, page.StatusCode, body(mesh.t, page), status, text)
 	}
 
 	if got := page.Header.Get("Content-Security-Policy"); !strings.HasPrefix(got, "default-src 'none'") {
-		mesh.t.Errorf("policy of the page: %q", got)
+		mesh.t.Errorf("the page's Content-Security-Policy = %q, want it to begin with default-src 'none'", got)
 	}
 
 	if status >= http.StatusBadRequest && !slices.ContainsFunc(slices.Concat(mesh.failures.all(), mesh.auditLog.all()), func(r audit.Record) bool {
 		return r.Decision == audit.Deny && r.Status == status && r.Reason != ""
 	}) {
-		mesh.t.Errorf("no record says why %s answers %d", page.Request.URL.Path, status)
+		mesh.t.Errorf("%s returned status %d, but there is no audit record of the denial with a reason",
+			page.Request.URL.Path, status)
 	}
 }

@@ -21,7 +21,7 @@ func TestWhatTheTokenLeavesOutIsAskedOfTheProvider(t *testing.T) {
 
 	got := mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing", "/"), ana))
 	if !got.Allowed || got.Email != ana || gocmp.Diff([]string{"dev/engineering"}, got.Groups) != "" {
-		t.Errorf("%+v", got)
+		t.Errorf("identity = %+v, want ana in dev/engineering, with access allowed", got)
 	}
 }
 
@@ -68,7 +68,7 @@ func TestTheUserInfoEndpointCompletesTheTokenAlone(t *testing.T) {
 			}
 			e.userInfo = func(rw http.ResponseWriter, r *http.Request) {
 				if got := r.Header.Get("Authorization"); got != "Bearer a" {
-					t.Errorf("asked with %q", got)
+					t.Errorf("Authorization header sent to userinfo = %q, want \"Bearer a\"", got)
 				}
 				test.userInfo(rw, r)
 			}
@@ -76,7 +76,7 @@ func TestTheUserInfoEndpointCompletesTheTokenAlone(t *testing.T) {
 			got := mesh.greeted(mesh.user().get(mesh.url("eu", "billing", "/")))
 			if got.Email != test.email || got.GroupsUnknown != (test.groups == nil) ||
 				gocmp.Diff(test.groups, got.Groups) != "" {
-				t.Errorf("%+v", got)
+				t.Errorf("identity = %+v, want email %q and groups %v (unknown if there are none)", got, test.email, test.groups)
 			}
 		})
 	}
@@ -130,7 +130,7 @@ func TestAnIssuerForManyTenantsNamesTheTenantOfEachUser(t *testing.T) {
 			got := mesh.greeted(page)
 			got.Session, got.Node, got.URI = "", "", ""
 			if diff := gocmp.Diff(test.want, got); diff != "" {
-				t.Errorf("greeted (-want +got):\n%s", diff)
+				t.Errorf("identity (-want +got):\n%s", diff)
 			}
 		})
 	}

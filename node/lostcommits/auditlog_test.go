@@ -108,12 +108,13 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 			public := key.Public().(ed25519.PublicKey)
 			denials, err := lostcommits.RestoredDenials(t.Context(), auditLog, writer, public, began)
 			if err != nil || len(denials) != tc.denials {
-				t.Errorf("denials %v, %v; want %d", denials, err, tc.denials)
+				t.Errorf("RestoredDenials = %v, %v, want %d denials and no error", denials, err, tc.denials)
 			}
 
 			again, err := lostcommits.RestoredDenials(t.Context(), auditLog, writer, public, began, denials...)
 			if err != nil || len(again) > 0 {
-				t.Errorf("from a copy at another aggregator: %v, %v", again, err)
+				t.Errorf("RestoredDenials from a second aggregator's copy = %v, %v, want no further denials and no error",
+					again, err)
 			}
 		})
 	}
@@ -164,7 +165,7 @@ func TestWhichCommitsALeaderTakesForLost(t *testing.T) {
 				got = after.String() + " to " + until.String()
 			}
 			if got != tc.want {
-				t.Errorf("lost: %q, want %q", got, tc.want)
+				t.Errorf("range of lost commits = %q, want %q", got, tc.want)
 			}
 		})
 	}

@@ -64,7 +64,7 @@ func TestWhenAViewIsTooOldForAllRoutes(t *testing.T) {
 			state.PutMesh(keyring.Mesh{ID: "m-1"}), state.PutNode(own), state.PutKey(key)}}, slog.New(slog.DiscardHandler))
 		presented, err := peer.NewIdentity(&tls.Certificate{Certificate: [][]byte{nil}, Leaf: leaf, PrivateKey: private})
 		if err != nil || source.Run(t.Context()) != nil || source.Load() == nil {
-			t.Fatal("no certificate, or no view: ", err)
+			t.Fatalf("set-up failed: want a certificate and a view (certificate error: %v)", err)
 		}
 
 		clock := func() time.Time { return now }
@@ -81,10 +81,10 @@ func TestWhenAViewIsTooOldForAllRoutes(t *testing.T) {
 		m := &Membership{Config: Config{Identity: &identity.Identity{Public: identity.Public{NodeID: own.ID}},
 			Presented: presented, Source: source, Freshness: fresh, Now: clock}}
 		if err := m.OldView(); (err != nil) != tc.refuses {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: OldView returned error %v, want an error = %v", name, err, tc.refuses)
 		}
 		if want := tc.long && tc.age >= day; m.absent(source.Load()) != want {
-			t.Errorf("%s: it believes the succession of CAs: %t", name, !want)
+			t.Errorf("%s: absent = %t, want %v", name, !want, want)
 		}
 	}
 }

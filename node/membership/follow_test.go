@@ -25,6 +25,6 @@ func TestFollowersSpreadOverTheNearestControlNodes(t *testing.T) {
 	}
 
 	if len(orders) != 2 || orders["bcab"] < 35 || orders["cbac"] < 35 {
-		t.Error(orders)
+		t.Errorf("number of nodes per order of control nodes = %v, want only bcab and cbac, at least 35 each", orders)
 	}
 }

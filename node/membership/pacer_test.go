@@ -23,13 +23,13 @@ func TestTheQuestionsOfAllNodesAreSpread(t *testing.T) {
 				}
 			}
 			if atOnce > want.mostAtOnce {
-				t.Errorf("%d of %d nodes ask after %s", atOnce, nodes, passed)
+				t.Errorf("%d of %d nodes query at once after %s, want at most %v", atOnce, nodes, passed, want.mostAtOnce)
 			}
 		}
 
 		for _, n := range asked {
 			if n < want.leastEach {
-				t.Fatalf("one of %d nodes has asked %d times in a minute", nodes, n)
+				t.Fatalf("one of %d nodes queried %d times in a minute, want at least %v", nodes, n, want.leastEach)
 			}
 		}
 	}
@@ -59,17 +59,17 @@ func TestNodesThatReceiveCommitsDoNotAsk(t *testing.T) {
 			served.Index++
 		}
 		if asking := look(); asking > 0 {
-			t.Fatalf("%d nodes ask although they receive commits", asking)
+			t.Fatalf("%d nodes query although they receive commits, want 0", asking)
 		}
 	}
 
 	// After the commits stop, every node queries within one round, but not all at once.
 	for range (trustedFor + nodes*askPerNode) / searchEvery {
 		if asking := look(); asking > 600 {
-			t.Errorf("%d nodes ask at once", asking)
+			t.Errorf("%d nodes query at once, want at most 600", asking)
 		}
 	}
 	if len(asked) != nodes {
-		t.Errorf("%d of %d nodes have asked", len(asked), nodes)
+		t.Errorf("%d nodes have queried, want all %d", len(asked), nodes)
 	}
 }

@@ -69,18 +69,19 @@ func TestACertificateIsRenewedAtTwoThirdsOfItsLifeGiveOrTake(t *testing.T) {
 		plan := planRenewal(leaf)
 		due := keyring.BackDate + plan.left(issued)
 		if due < life*56/100 || due > life*77/100 {
-			t.Fatalf("due after %v of %v", due, life)
+			t.Fatalf("renewal is due after %v of a lifetime of %v, want between 56%% and 77%% of it", due, life)
 		}
 		seen[due.Truncate(time.Minute)] = true
 	}
 
 	if len(seen) < 100 {
-		t.Errorf("nodes that joined together renew together: only %d different times", len(seen))
+		t.Errorf("1000 renewal plans fall on %d different minutes, want at least 100 so that nodes do not renew together",
+			len(seen))
 	}
 
 	plan := planRenewal(leaf)
 	if due := plan.left(leaf.NotAfter.Add(time.Hour)); due != 0 {
-		t.Errorf("an expired certificate is due in %v", due)
+		t.Errorf("renewal of an expired certificate is due in %v, want 0", due)
 	}
 }
 
@@ -101,7 +102,7 @@ func TestANodeRenewsWhenTheLeaderSaysThatItHasExpired(t *testing.T) {
 		time.Sleep(time.Hour)
 		synctest.Wait()
 		if log.Len() > 0 {
-			t.Errorf("it renews long before it is due: %s", &log)
+			t.Errorf("the node tried to renew long before renewal was due, want an empty log: %s", &log)
 		}
 
 		for range 2 {
@@ -112,7 +113,7 @@ func TestANodeRenewsWhenTheLeaderSaysThatItHasExpired(t *testing.T) {
 
 		check(t, <-ended)
 		if !strings.Contains(log.String(), "certificate not renewed") { // the attempt fails because there is no leader
-			t.Error("it has not tried to renew")
+			t.Error("the log has no \"certificate not renewed\" line, want a renewal attempt after the expiry signal")
 		}
 		if first, rest, _ := strings.Cut(log.String(), "\n"); !strings.Contains(first, "level=INFO") ||
 			!strings.Contains(rest, `level=WARN msg="certificate not renewed"`) {

@@ -130,7 +130,7 @@ func (m *Mesh) TryStatus() (status *iapmeshv1.Status, err error) {
 // its join.
 func (m *Mesh) AwaitVoters() {
 	m.t.Helper()
-	m.Eventually("all control nodes vote", func() bool {
+	m.Eventually("all nodes have joined and the control nodes are voters", func() bool {
 		nodes := m.Status().Nodes
 		if len(nodes) < len(m.order) {
 			return false
@@ -169,7 +169,7 @@ func (m *Mesh) Leader() *Region {
 			return m.In(n.Node.Region)
 		}
 	}
-	m.t.Fatal("the status names no leader")
+	m.t.Fatal("no node is marked as the leader in the mesh's status")
 	return nil
 }
 
@@ -183,7 +183,7 @@ func (m *Mesh) Follower(without ...*Region) *Region {
 			return r
 		}
 	}
-	m.t.Fatal("no control node but the first follows")
+	m.t.Fatal("the mesh has no follower to return, apart from the first node and the excluded ones")
 	return nil
 }
 
@@ -192,7 +192,7 @@ func (m *Mesh) Follower(without ...*Region) *Region {
 func (m *Mesh) WithFollower(do func(*Region) error) *Region {
 	m.t.Helper()
 	var r *Region
-	m.Eventually("do succeeds for a control node that is not the leader", func() bool {
+	m.Eventually("the operation succeeds on a control node that is not the leader", func() bool {
 		r = m.Follower()
 		err := do(r)
 		if RefusedAsLeader(err) {

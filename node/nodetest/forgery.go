@@ -21,7 +21,7 @@ func (h forgeryCheck) WithGroup(string) slog.Handler                { return h }
 func (h forgeryCheck) Handle(_ context.Context, r slog.Record) error {
 	if strings.Contains(r.Message, "writes audit records that it may not write") {
 		r.Attrs(func(a slog.Attr) bool {
-			h.t.Errorf("%s: %s", r.Message, a)
+			h.t.Errorf("an aggregator reported an honest node's audit record as forged: %s: %s", r.Message, a)
 			return true
 		})
 	}

@@ -293,7 +293,7 @@ func (m *Mesh) Now() time.Time { return m.now() }
 func (m *Mesh) OutlastSilence() {
 	m.t.Helper()
 	m.Drift(keyring.LiveWithin)
-	m.Eventually("every node that runs counts as live", func() bool {
+	m.Eventually("every running, connected node counts as live", func() bool {
 		status, err := m.TryStatus()
 		live := map[string]bool{}
 		for _, n := range status.GetNodes() {
@@ -408,7 +408,7 @@ func (r *Region) start() error {
 		<-over
 		var removed *membership.RemovedError // expected if the test removed the node
 		if err := r.ended; err != nil && !errors.Is(err, context.Canceled) && !errors.As(err, &removed) {
-			m.t.Errorf("node %s ended: %v", r.Name, err)
+			m.t.Errorf("node %s exited with an unexpected error: %v", r.Name, err)
 		}
 	}
 	m.t.Cleanup(r.stop)
@@ -470,7 +470,7 @@ func (m *Mesh) Eventually(what string, ok func() bool) {
 		slowest = fastPoll
 	}
 	if !poll(fastPoll, slowest, ok) {
-		m.t.Fatalf("%s: not within %s", what, Patience)
+		m.t.Fatalf("timed out waiting until %s (timeout %s)", what, Patience)
 	}
 }
 

@@ -250,7 +250,7 @@ func (r *Region) AwaitEnd() error {
 	case <-r.over:
 		return r.ended
 	case <-time.After(Patience):
-		r.mesh.t.Fatalf("%s: still runs after %s", r.Name, Patience)
+		r.mesh.t.Fatalf("node %s is still running after %s, want it to exit", r.Name, Patience)
 		return nil
 	}
 }

@@ -295,7 +295,8 @@ func (r *Region) Recover(reported ...keyring.Denial) (*bootstrap.Recovered, erro
 	ask := func(ctx context.Context, q bootstrap.Question) []keyring.Denial {
 		if q.Since.IsZero() || q.Since.After(r.mesh.now()) ||
 			slices.Contains(slices.Collect(maps.Values(q.Aggregators)), r.config.Listen.Mesh) || len(q.Control) == 0 {
-			r.mesh.t.Errorf("asked what was refused: %+v", q)
+			r.mesh.t.Errorf("Recover asked for denials with %+v, want a past Since, at least one control node, and only other nodes as aggregators",
+				q)
 		}
 		own, err := backup.Reported(ctx, nil,
 			backup.AuditLog{Store: q.Store, Since: q.Since, Revision: q.Revision, Writers: q.Control})
@@ -332,7 +333,7 @@ func (r *Region) Rebootstrap(s Snapshot, reported ...keyring.Denial) {
 	})
 	m.must("found the mesh anew", err)
 	if made.MeshID != m.created.MeshID {
-		m.t.Fatalf("mesh %s, want %s", made.MeshID, m.created.MeshID)
+		m.t.Fatalf("ID of the restored mesh = %s, want %s", made.MeshID, m.created.MeshID)
 	}
 	profile.UseRecovered(&m.created.Profile, made.Owner.Certificate, made.Owner.Roots)
 }

@@ -78,7 +78,8 @@ func (s *Session) SignOut(r *Region) {
 	})
 	_ = resp.Body.Close() // only the status matters
 	if resp.StatusCode != http.StatusOK {
-		s.mesh.t.Fatalf("sign out %s in %s: %s at %s", s.User, r.Name, resp.Status, resp.Request.URL)
+		s.mesh.t.Fatalf("signing out %s in %s returned %s at %s, want 200",
+			s.User, r.Name, resp.Status, resp.Request.URL)
 	}
 }
 
@@ -123,7 +124,8 @@ func (r *Region) verified(s *Session, echo app.Echo) app.Echo {
 		return false
 	})
 	if !echo.Verified {
-		r.mesh.t.Fatalf("%s, by %s: the assertion does not verify: %s", s.User, r.Name, echo.Reason)
+		r.mesh.t.Fatalf("the application cannot verify the assertion for %s from region %s: %s",
+			s.User, r.Name, echo.Reason)
 	}
 	return echo
 }
@@ -153,7 +155,8 @@ func (r *Region) signIn(user, host string) (*Session, app.Echo) {
 
 	if resp.StatusCode != http.StatusOK {
 		body, _ := io.ReadAll(resp.Body)
-		m.t.Fatalf("sign in as %s in %s: %s at %s: %.300s", user, r.Name, resp.Status, resp.Request.URL, body)
+		m.t.Fatalf("signing in as %s in %s returned %s at %s, want 200: %.300s",
+			user, r.Name, resp.Status, resp.Request.URL, body)
 	}
 	return s, decodeEcho(m, resp)
 }
@@ -185,7 +188,8 @@ func decodeEcho(m *Mesh, resp *http.Response) app.Echo {
 	m.must("read echo's answer", err)
 	var echo app.Echo
 	if err := json.Unmarshal(body, &echo); err != nil {
-		m.t.Fatalf("echo's answer (%s, at %s): %v: %.300s", resp.Status, resp.Request.URL, err, body)
+		m.t.Fatalf("cannot decode the echo application's response (%s, at %s): %v: %.300s",
+			resp.Status, resp.Request.URL, err, body)
 	}
 	return echo
 }
@@ -300,8 +304,8 @@ func (r *Region) Serves(s *Session, status int) app.Echo {
 	resp := s.Get(r, EchoHost, "/whoami")
 	if resp.StatusCode != status {
 		body, _ := io.ReadAll(resp.Body)
-		r.mesh.t.Fatalf("%s answers %s's request with %s, want %d: %.300s", r.Name, s.User, resp.Status, status,
-			body)
+		r.mesh.t.Fatalf("region %s responded to %s's request with %s, want %d: %.300s",
+			r.Name, s.User, resp.Status, status, body)
 	}
 	if status != http.StatusOK {
 		return app.Echo{}
@@ -321,7 +325,7 @@ func (r *Region) EventuallyServes(s *Session) (echo app.Echo) {
 		case http.StatusServiceUnavailable:
 			return false
 		default:
-			r.mesh.t.Fatalf("%s answers %s's request with %s, want 200", r.Name, s.User, resp.Status)
+			r.mesh.t.Fatalf("region %s responded to %s's request with %s, want 200", r.Name, s.User, resp.Status)
 		}
 		return true
 	})
@@ -350,7 +354,7 @@ func (r *Region) AwaitRefusal(s *Session) {
 		over := !r.Running()
 		resp, err := s.Try(r, EchoHost, "/whoami")
 		if err == nil && resp.StatusCode == http.StatusOK {
-			r.mesh.t.Fatalf("%s serves", r.Name)
+			r.mesh.t.Fatalf("region %s served the request, want it refused", r.Name)
 		}
 		var removed *membership.RemovedError
 		return err == nil && resp.StatusCode == http.StatusMisdirectedRequest || over &&
@@ -396,13 +400,14 @@ func (r *Region) stream(s *Session, accept string) <-chan struct{} {
 
 	if resp.StatusCode != http.StatusOK || !strings.HasPrefix(resp.Header.Get("Content-Type"),
 		"text/event-stream") {
-		r.mesh.t.Fatalf("%s: event stream: %s", r.Name, resp.Status)
+		r.mesh.t.Fatalf("opening the event stream in %s returned %s, want 200 with Content-Type text/event-stream",
+			r.Name, resp.Status)
 	}
 
 	_, err := io.ReadFull(resp.Body, make([]byte, 1))
 	r.mesh.must("read the first event", err)
 	if !overdue.Stop() {
-		r.mesh.t.Fatalf("%s: event stream: no event within %s", r.Name, Patience)
+		r.mesh.t.Fatalf("the event stream in %s sent no event within %s", r.Name, Patience)
 	}
 
 	go func() {

@@ -24,22 +24,24 @@ func TestThePolicyAllowsThePagesOwnStyleAndNothingElse(t *testing.T) {
 	_, rest, ok := strings.Cut(body, "<style>")
 	css, _, closed := strings.Cut(rest, "</style>")
 	if !ok || !closed {
-		t.Fatalf("no style in %s", body)
+		t.Fatalf("the page has no style element: %s", body)
 	}
 
 	sum := sha256.Sum256([]byte(css))
 	policy := w.Header().Get("Content-Security-Policy")
 	if want := "style-src 'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) +
 		"'"; !strings.Contains(policy, want) {
-		t.Errorf("policy %q lacks %q: a browser would show the page without its style", policy, want)
+		t.Errorf("Content-Security-Policy = %q, want it to contain %q so that browsers apply the page's style",
+			policy, want)
 	}
 	if !strings.Contains(policy, "form-action 'self';") || !strings.Contains(policy, "default-src 'none';") {
-		t.Errorf("policy %q", policy)
+		t.Errorf("Content-Security-Policy = %q, want form-action 'self' and default-src 'none'", policy)
 	}
 
 	if w.Code != http.StatusTeapot || w.Header().Get(page.ResponseHeader) != "tea" ||
 		!strings.Contains(body, "<p>&lt;b&gt;</p>") {
-		t.Errorf("status %d, header %v, body %s", w.Code, w.Header(), body)
+		t.Errorf("response = status %d, headers %v, body %s; want 418, the response code \"tea\" and the escaped text",
+			w.Code, w.Header(), body)
 	}
 }
 
@@ -56,7 +58,7 @@ func TestAPageMayHaveOnlyTheScriptsAndEventsThatItsTextNames(t *testing.T) {
 
 		policy := w.Header().Get("Content-Security-Policy")
 		if !strings.HasPrefix(policy, "default-src 'none'; "+test.want+"style-src 'sha256-") {
-			t.Errorf("%s: policy %q", name, policy)
+			t.Errorf("%s: Content-Security-Policy = %q, want %q between default-src and style-src", name, policy, test.want)
 		}
 	}
 }
@@ -74,7 +76,7 @@ func TestAMessageEscapesWhatItIsToldAndFollowsNoScript(t *testing.T) {
 	body := w.Body.String()
 	for _, bad := range []string{"<i>", "<u>", "<s>", "<q>", "<b>", "javascript:"} {
 		if strings.Contains(body, bad) {
-			t.Errorf("page holds %s: %s", bad, body)
+			t.Errorf("the page contains an unescaped %s, want it escaped or removed: %s", bad, body)
 		}
 	}
 
@@ -83,11 +85,11 @@ func TestAMessageEscapesWhatItIsToldAndFollowsNoScript(t *testing.T) {
 		`<a href="https://help.example.com/?a=1">https://help.example.com/?a=1</a>. Give them this request ID`,
 	} {
 		if !strings.Contains(body, link) {
-			t.Errorf("%s is missing: %s", link, body)
+			t.Errorf("the page lacks the link %s: %s", link, body)
 		}
 	}
 	if got := w.Header().Get("Content-Security-Policy"); !strings.Contains(got, "form-action 'none'") {
-		t.Errorf("policy %q", got)
+		t.Errorf("Content-Security-Policy = %q, want form-action 'none'", got)
 	}
 }
 
@@ -102,10 +104,10 @@ func TestARequestIDHasACopyButtonWhoseScriptThePolicyAllows(t *testing.T) {
 		sum := sha256.Sum256([]byte(script))
 		want := "; script-src 'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) + "'; "
 		if policy := w.Header().Get("Content-Security-Policy"); !strings.Contains(policy, want) {
-			t.Errorf("policy %q, want %q", policy, want)
+			t.Errorf("Content-Security-Policy = %q, want it to contain %q", policy, want)
 		}
 		if !strings.Contains(before, `<code>0123</code> <button type="button" class="quiet" data-copy hidden>`) {
-			t.Errorf("no button that is hidden without scripts: %s", before)
+			t.Errorf("want a copy button after the request ID, hidden until the script runs; page: %s", before)
 		}
 	}
 }
@@ -129,7 +131,7 @@ func TestATimeBecomesAnElementOnlyWhereOneCanStand(t *testing.T) {
 		part, _ := template.Part("body", text)
 		if !strings.Contains(body, "<title>"+want[0]+"</title>") || !strings.Contains(body, paragraph) ||
 			string(part) != paragraph {
-			t.Errorf("want %s in the page and in its part %s", paragraph, part)
+			t.Errorf("want the paragraph %s in both the page and Part (got %s), and plain text in the title", paragraph, part)
 		}
 
 		_, rest, hasScript := strings.Cut(body, `<script type="module">`)
@@ -138,7 +140,8 @@ func TestATimeBecomesAnElementOnlyWhereOneCanStand(t *testing.T) {
 		allowed := strings.Contains(w.Header().Get("Content-Security-Policy"),
 			"; script-src 'sha256-"+base64.StdEncoding.EncodeToString(sum[:])+"'; ")
 		if hasTime := text != forged; hasScript != hasTime || allowed != hasTime {
-			t.Errorf("%s: has the script: %t; the policy allows it: %t", paragraph, hasScript, allowed)
+			t.Errorf("page with %s: has the time script = %t, CSP allows it = %t, want both %v",
+				paragraph, hasScript, allowed, hasTime)
 		}
 	}
 }
@@ -148,7 +151,7 @@ func TestATimeElementOfAPageGetsNoSecondOne(t *testing.T) {
 	got, err := page.Parse(`{{define "title"}}T{{end}}{{define "body"}}<time datetime="x">{{.}}</time>{{end}}`).
 		Part("body", page.Time(time.Now(), "today"))
 	if err != nil || string(got) != `<time datetime="x">today</time>` {
-		t.Errorf("%s, %v", got, err)
+		t.Errorf("Part = %s, %v, want a single time element", got, err)
 	}
 }
 
@@ -164,7 +167,8 @@ func TestEachSheetShowsTheBrandOfItsWriter(t *testing.T) {
 
 		images := strings.Contains(w.Header().Get("Content-Security-Policy"), "img-src data:;")
 		if !strings.Contains(w.Body.String(), want) || images != (logo != "") {
-			t.Errorf("want %s; images are allowed: %t: %s", want, images, w.Body)
+			t.Errorf("want %s on the page, and images allowed by the CSP only with a logo (allowed: %t); page: %s",
+				want, images, w.Body)
 		}
 	}
 }

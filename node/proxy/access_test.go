@@ -55,13 +55,13 @@ func TestWhoIsSentToSignInAndWhoIsToldOf(t *testing.T) {
 				t.Fatalf("status %d, want %d", res.StatusCode, tc.want)
 			}
 			if tc.want == redirect && res.Header.Get("X-Begun-For") != "billing" {
-				t.Errorf("%v", res.Header)
+				t.Errorf("response headers = %v, want a sign-in begun for the route billing", res.Header)
 			}
 			if tc.want == problem && (res.code() != "unauthenticated" || res.Header.Get("Location") != "") {
-				t.Errorf("%v", res.Header)
+				t.Errorf("response headers = %v, want the response code \"unauthenticated\" and no Location", res.Header)
 			}
 			if res.Header.Get("X-Request-Id") == "" || res.Header.Get("X-Iapmesh-Region") != "eu-west" {
-				t.Errorf("%v", res.Header)
+				t.Errorf("response headers = %v, want an X-Request-Id and X-Iapmesh-Region: eu-west", res.Header)
 			}
 		})
 	}
@@ -71,13 +71,14 @@ func TestWhoIsSentToSignInAndWhoIsToldOf(t *testing.T) {
 	want := slices.Concat(slices.Repeat([]string{"127.0.0.1 billing sign_in_required"}, 3),
 		slices.Repeat([]string{"127.0.0.1 billing unauthenticated"}, 3))
 	if !slices.Equal(seen, want) || len(mesh.refused.records) != 5 {
-		t.Errorf("refusals are %v with %d records, want %v with 5", seen, len(mesh.refused.records), want)
+		t.Errorf("counted refusals = %v with %d individual records, want %v with 5", seen, len(mesh.refused.records), want)
 	}
 
 	mesh.auditLog.mu.Lock()
 	defer mesh.auditLog.mu.Unlock()
 	if len(mesh.auditLog.records) != 0 {
-		t.Errorf("a flood of the unauthenticated fills the spool: %d records", len(mesh.auditLog.records))
+		t.Errorf("unauthenticated requests wrote %d records to the spool, want 0 so that a flood cannot fill it",
+			len(mesh.auditLog.records))
 	}
 }
 
@@ -91,7 +92,7 @@ func TestProgramsLearnWhyTheyHaveToSignIn(t *testing.T) {
 	for want, cookie := range map[string]*http.Cookie{"You are not signed in.": nil,
 		"Your session has expired or was revoked.": over} {
 		if res := mesh.get("billing.example.com", "/", cookie); res.StatusCode != 401 || !strings.Contains(res.body, want) {
-			t.Errorf("%d %s, want %q", res.StatusCode, res.body, want)
+			t.Errorf("response = %d %s, want 401 with %q", res.StatusCode, res.body, want)
 		}
 	}
 }
@@ -108,14 +109,15 @@ func TestTheDeniedAreToldAndNeverRedirected(t *testing.T) {
 
 	if res.StatusCode != http.StatusForbidden || res.code() != "denied" || !strings.Contains(res.body, id) ||
 		!strings.Contains(res.body, "ana@example.com") {
-		t.Errorf("%d %v %s", res.StatusCode, res.Header, res.body)
+		t.Errorf("browser response = %d %v %s, want a 403 \"denied\" page with the request ID and the user's email",
+			res.StatusCode, res.Header, res.body)
 	}
 	if !strings.Contains(res.body, `href="/.iapmesh/sign_in?account=other&amp;rd=%2Fx">Use another account`) {
-		t.Errorf("the page offers no other account: %s", res.body)
+		t.Errorf("the denial page has no link to use another account: %s", res.body)
 	}
 	if h := res.Header; h.Get("Cache-Control") != "no-store" ||
 		!strings.Contains(h.Get("Content-Security-Policy"), "default-src 'none'") {
-		t.Errorf("%v", h)
+		t.Errorf("denial page headers = %v, want Cache-Control: no-store and a CSP with default-src 'none'", h)
 	}
 
 	var problem struct {
@@ -127,19 +129,21 @@ func TestTheDeniedAreToldAndNeverRedirected(t *testing.T) {
 	if err := json.Unmarshal([]byte(res.body), &problem); err != nil || problem.Status != 403 ||
 		problem.Code != "denied" || res.Header.Get("Content-Type") != "application/problem+json" ||
 		problem.RequestID != res.Header.Get("X-Request-Id") {
-		t.Errorf("%s %v: %v", res.body, res.Header, err)
+		t.Errorf("API response = %s with headers %v (decode error %v), want a 403 \"denied\" problem document with the request ID",
+			res.body, res.Header, err)
 	}
 
 	records := mesh.kind("decision", 2)
 	if records[0].Decision != "deny" || records[0].Reason != "default deny; billing#0 would allow it in group okta/finance" ||
 		records[0].Actor.Subject != "okta/00u1" || records[0].RequestID != id {
-		t.Errorf("%+v", records[0])
+		t.Errorf("decision record = %+v, want a default deny for okta/00u1 that names the missing group and has the request ID",
+			records[0])
 	}
 	if mesh.kind("outcome", 2)[0].Status != http.StatusForbidden {
-		t.Errorf("outcome %+v", mesh.kind("outcome", 2)[0])
+		t.Errorf("outcome record = %+v, want status 403", mesh.kind("outcome", 2)[0])
 	}
 	if strings.Contains(res.body, "default deny") {
-		t.Error("the policy's reason is for the record, not for the client")
+		t.Error("the response contains the policy's reason, want it only in the audit record")
 	}
 }
 
@@ -169,24 +173,25 @@ allow:
 	res := mesh.do(r)
 	if res.StatusCode != http.StatusForbidden || strings.Contains(res.body, "15m") ||
 		strings.Contains(res.body, "vault#") {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("response = %d %s, want 403 without any details of the policy", res.StatusCode, res.body)
 	}
 
 	got := mesh.kind("decision", 1)[0]
 	if got.Reason != "default deny; vault#1 would allow it with a second factor in the last 15m0s" ||
 		got.Detail["nearest_policy"] != "vault#1" || got.Detail["missing"] != "with a second factor in the last 15m0s" {
-		t.Errorf("%q, %v", got.Reason, got.Detail)
+		t.Errorf("decision reason = %q with details %v, want vault#1 as the nearest policy, missing only recent MFA",
+			got.Reason, got.Detail)
 	}
 	if who := got.Actor; len(who.Groups) != 33 || who.Groups[31] != "okta/g31" || who.Groups[32] != "…+13" ||
 		who.SignedInAt.IsZero() || who.CheckedAt.IsZero() {
-		t.Errorf("%+v", who)
+		t.Errorf("actor in the denial record = %+v, want 32 groups plus \"…+13\", and the sign-in and check times", who)
 	}
 
 	if res := mesh.get("billing.example.com", "/", mesh.ana()); res.StatusCode != http.StatusOK {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("response for an allowed user = %d %s, want 200", res.StatusCode, res.body)
 	}
 	if who := mesh.kind("decision", 2)[1].Actor; who.Groups != nil || !who.SignedInAt.IsZero() {
-		t.Errorf("who is allowed in costs more than needed: %+v", who)
+		t.Errorf("actor in the allow record = %+v, want no groups or sign-in time, to keep the record small", who)
 	}
 }
 
@@ -201,7 +206,7 @@ func TestAPageWithoutASessionSaysWhyInTheRecord(t *testing.T) {
 		r := mesh.request(http.MethodPost, "billing.example.com", "/form", expired[0])
 		r.Header.Set("Accept", accept)
 		if res := mesh.do(r); res.StatusCode != http.StatusUnauthorized {
-			t.Fatalf("%d %s", res.StatusCode, res.body)
+			t.Fatalf("response with an expired session = %d %s, want 401", res.StatusCode, res.body)
 		}
 	}
 
@@ -209,7 +214,7 @@ func TestAPageWithoutASessionSaysWhyInTheRecord(t *testing.T) {
 	defer mesh.refused.mu.Unlock()
 	if got := mesh.refused.records; len(got) != 1 || got[0].Status != http.StatusUnauthorized ||
 		!strings.Contains(got[0].Reason, "session has expired") || got[0].Route != "billing" {
-		t.Errorf("%+v", got)
+		t.Errorf("refusal records = %+v, want one 401 for billing that says the session has expired", got)
 	}
 }
 
@@ -219,23 +224,23 @@ func TestOpenRoutesNeedNoSession(t *testing.T) {
 		"hosts: [open.example.com]\nidentity_providers: [okta]")})
 	saw := mesh.get("open.example.com", "/", nil).echo(t)
 	if saw.Headers.Get("X-Iapmesh-Jwt-Assertion") != "" {
-		t.Error("nobody is asserted")
+		t.Error("the application got an assertion for an anonymous request, want none")
 	}
 
 	cookie, sid := mesh.signInAs("okta/staff")
 	if saw = mesh.get("open.example.com", "/", cookie).echo(t); saw.Headers.Get("X-Iapmesh-Jwt-Assertion") == "" {
-		t.Error("a user of an open route is not asserted")
+		t.Error("the application got no assertion for a signed-in user on a public route, want one")
 	}
 
 	mesh.revoke(sid)
 	if saw = mesh.get("open.example.com", "/", cookie).echo(t); saw.Headers.Get("X-Iapmesh-Jwt-Assertion") != "" ||
 		saw.Headers.Get("Cookie") != "" {
-		t.Error("a revoked user is asserted")
+		t.Error("the application got an assertion or a cookie for a revoked session, want neither")
 	}
 
 	if r := mesh.kind("decision", 3); r[0].Actor.Subject != "" || r[1].Actor.Subject != "okta/00u1" ||
 		r[2].Actor.Subject != "" {
-		t.Errorf("%+v", r)
+		t.Errorf("decision records = %+v, want a subject only in the second (okta/00u1)", r)
 	}
 }
 
@@ -251,17 +256,17 @@ func TestARevokedSessionSignsInAnew(t *testing.T) {
 	res := mesh.do(r)
 	// The cookie is not deleted, because nodes with a different view may still accept the session.
 	if res.StatusCode != http.StatusFound || res.Header.Get("Set-Cookie") != "" {
-		t.Errorf("navigation: %d %v", res.StatusCode, res.Header)
+		t.Errorf("navigation with a revoked session = %d %v, want 302 without Set-Cookie", res.StatusCode, res.Header)
 	}
 	if res = mesh.get("billing.example.com", "/", cookie); res.StatusCode != http.StatusUnauthorized {
-		t.Errorf("program: %d", res.StatusCode)
+		t.Errorf("API request with a revoked session: status = %d, want 401", res.StatusCode)
 	}
 
 	for _, token := range []string{"garbage", strings.Repeat("x", 3000),
 		cookie.Value[:len(cookie.Value)-4] + "AAAA"} {
 		if res = mesh.get("billing.example.com", "/",
 			&http.Cookie{Name: session.CookieName, Value: token}); res.StatusCode != http.StatusUnauthorized {
-			t.Errorf("%.20s…: %d", token, res.StatusCode)
+			t.Errorf("request with the invalid token %.20s…: status = %d, want 401", token, res.StatusCode)
 		}
 	}
 }
@@ -292,16 +297,17 @@ func TestAKeyYoungerThanTheView(t *testing.T) {
 	r.Header.Set("Accept", browser)
 	if res := mesh.do(r); res.StatusCode != http.StatusServiceUnavailable || res.code() != "unknown_key" ||
 		res.Header.Get("Retry-After") == "" {
-		t.Errorf("the key never comes: %d %v", res.StatusCode, res.Header)
+		t.Errorf("response when the key never arrives = %d %v, want 503 \"unknown_key\" with Retry-After",
+			res.StatusCode, res.Header)
 	}
 
 	mesh.views.setOnceAwaited(newest)
 	if res := mesh.do(mesh.request(http.MethodGet, "billing.example.com",
 		"/", cookie)); res.StatusCode != http.StatusOK {
-		t.Errorf("the key comes: %d %s", res.StatusCode, res.body)
+		t.Errorf("response when the key arrives = %d %s, want 200", res.StatusCode, res.body)
 	}
 	if mesh.views.Load() != newest {
-		t.Error("it was not waited for")
+		t.Error("the proxy responded without waiting for the newer view")
 	}
 }
 
@@ -333,17 +339,18 @@ func TestStaleViews(t *testing.T) {
 
 			res := mesh.get("billing.example.com", "/", mesh.ana())
 			if res.StatusCode != tc.want || tc.want == 503 && res.code() != "stale" {
-				t.Errorf("%d %v", res.StatusCode, res.Header)
+				t.Errorf("response = %d %v, want status %v, with the code \"stale\" if 503", res.StatusCode, res.Header, tc.want)
 			}
 
 			r := mesh.kind("decision", 1)[0]
 			if !strings.Contains(r.Reason, tc.reason) || (r.Decision == "allow") != (tc.want == 200) ||
 				(r.ViewAgeMS == -1) != !tc.known {
-				t.Errorf("%+v", r)
+				t.Errorf("decision record = %+v, want a reason with %q, a decision that matches the status, and a view age of -1 only if unknown",
+					r, tc.reason)
 			}
 
 			if res := mesh.get("open.example.com", "/", nil); res.StatusCode != 200 {
-				t.Errorf("a route without a limit: %d", res.StatusCode)
+				t.Errorf("status of a route without max_staleness = %d, want 200", res.StatusCode)
 			}
 		})
 	}
@@ -357,21 +364,21 @@ func TestOwnPathsAreServedOnEveryHost(t *testing.T) {
 	for _, host := range []string{"billing.example.com", "x.apps.example.com", "auth.example.com"} {
 		if res := mesh.get(host, "/.well-known/iapmesh", nil); res.StatusCode != 200 ||
 			!strings.Contains(res.body, `"jwks_uri":"https://`+host) {
-			t.Errorf("%s document: %d %s", host, res.StatusCode, res.body)
+			t.Errorf("discovery document at %s = %d %s, want 200 with a jwks_uri on that host", host, res.StatusCode, res.body)
 		}
 		if res := mesh.get(host, "/.well-known/iapmesh/jwks.json", nil); res.StatusCode != 200 ||
 			!strings.Contains(res.body, `"kid":"a1"`) {
-			t.Errorf("%s key set: %d %s", host, res.StatusCode, res.body)
+			t.Errorf("JWKS at %s = %d %s, want 200 with the key a1", host, res.StatusCode, res.body)
 		}
 		if res := mesh.get(host, "/.well-known/iapmesh/other", nil); res.StatusCode != 404 ||
 			host != "auth.example.com" && res.code() != "not_found" {
-			t.Errorf("%s other: %d", host, res.StatusCode)
+			t.Errorf("unknown well-known path at %s: status = %d, want 404", host, res.StatusCode)
 		}
 		if res := mesh.get(host, "/.iapmesh/callback?x=1", nil); res.body != "sign-in: /.iapmesh/callback" {
-			t.Errorf("%s sign-in: %s", host, res.body)
+			t.Errorf("callback at %s: body = %s, want the sign-in handler's response", host, res.body)
 		}
 		if res := mesh.get(host, "/.iapmesh/user", nil); res.StatusCode != 401 {
-			t.Errorf("%s nobody: %d", host, res.StatusCode)
+			t.Errorf("/.iapmesh/user at %s without a session: status = %d, want 401", host, res.StatusCode)
 		}
 
 		var user struct {
@@ -384,7 +391,8 @@ func TestOwnPathsAreServedOnEveryHost(t *testing.T) {
 			user.Email != "ana@example.com" || user.SID != sid ||
 			user.Region != "eu-west" || user.KID == "" || user.Expires.IsZero() ||
 			!slices.Equal(user.Groups, []string{"okta/finance"}) {
-			t.Errorf("%s user: %d %s: %v", host, res.StatusCode, res.body, err)
+			t.Errorf("/.iapmesh/user at %s = %d %s (decode error %v), want ana's identity and session",
+				host, res.StatusCode, res.body, err)
 		}
 	}
 
@@ -394,18 +402,18 @@ func TestOwnPathsAreServedOnEveryHost(t *testing.T) {
 		return mesh.do(r)
 	}
 	if res := program(nil); res.StatusCode != 200 || !strings.Contains(res.body, sid) {
-		t.Errorf("with a token: %d %s", res.StatusCode, res.body)
+		t.Errorf("/.iapmesh/user with a bearer token = %d %s, want 200 with the session ID", res.StatusCode, res.body)
 	}
 	if res := program(cookie); res.StatusCode != 400 {
-		t.Errorf("with a token and a cookie: %d", res.StatusCode)
+		t.Errorf("/.iapmesh/user with both a token and a cookie: status = %d, want 400", res.StatusCode)
 	}
 
 	mesh.revoke(sid)
 	if res := mesh.get("billing.example.com", "/.iapmesh/user", cookie); res.StatusCode != 401 {
-		t.Errorf("revoked: %d", res.StatusCode)
+		t.Errorf("/.iapmesh/user with a revoked cookie: status = %d, want 401", res.StatusCode)
 	}
 	if res := program(nil); res.StatusCode != 401 || res.code() != "invalid_token" {
-		t.Errorf("with a revoked token: %d %s", res.StatusCode, res.body)
+		t.Errorf("/.iapmesh/user with a revoked token = %d %s, want 401 \"invalid_token\"", res.StatusCode, res.body)
 	}
 }
 
@@ -422,15 +430,15 @@ func TestANodeServesOnlyWhatItsKeyCovers(t *testing.T) {
 
 	edit(func(n *keyring.Node) { n.RouteSelector = "billing" })
 	if res := mesh.get("open.example.com", "/", nil); res.StatusCode != http.StatusMisdirectedRequest {
-		t.Errorf("another route: %d", res.StatusCode)
+		t.Errorf("status of a route outside the node's selector = %d, want 421", res.StatusCode)
 	}
 	if res := mesh.get("billing.example.com", "/", nil); res.StatusCode != http.StatusUnauthorized {
-		t.Errorf("its route: %d", res.StatusCode)
+		t.Errorf("status of the selected route without a session = %d, want 401", res.StatusCode)
 	}
 
 	edit(func(n *keyring.Node) { n.RouteSelector, n.State = "", keyring.NodeQuarantined })
 	if res := mesh.get("open.example.com", "/", nil); res.StatusCode != http.StatusMisdirectedRequest {
-		t.Errorf("quarantined: %d", res.StatusCode)
+		t.Errorf("status at a quarantined node = %d, want 421", res.StatusCode)
 	}
 }
 
@@ -438,7 +446,7 @@ func TestUpstreamsOfTheRegionComeFirst(t *testing.T) {
 	t.Parallel()
 	// This upstream is healthy, so only the order of preference keeps requests away from it.
 	farther := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		t.Errorf("%s: a farther upstream was tried first", r.URL.Path)
+		t.Errorf("the request for %s reached the farther upstream, want the nearer one", r.URL.Path)
 	}))
 	t.Cleanup(farther.Close)
 
@@ -483,11 +491,11 @@ func TestConfigurationsComeAndGo(t *testing.T) {
 
 	mesh.apply(settingsYAML + strings.ReplaceAll(routesYAML, "open.example.com", "other.example.com"))
 	if res := mesh.get("open.example.com", "/", nil); res.StatusCode != http.StatusNotFound {
-		t.Errorf("a host that went: %d", res.StatusCode)
+		t.Errorf("status of the route's former host = %d, want 404", res.StatusCode)
 	}
 	mesh.get("other.example.com", "/", nil).echo(t)
 	if mesh.views.Load().Config.Route("open") == (*resource.Route)(nil) {
-		t.Error("the route is gone")
+		t.Error("the route \"open\" is missing from the configuration after its host changed")
 	}
 }
 
@@ -505,10 +513,11 @@ deny: [{groups: [okta/temps]}]
 
 	cookie, _ := mesh.signInAs("okta/other", "okta/sales,temps")
 	if res := mesh.get("vault.example.com", "/", cookie); res.StatusCode != http.StatusForbidden {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("response = %d %s, want 403", res.StatusCode, res.body)
 	}
 	if got := mesh.kind("decision", 1)[0]; strings.Join(got.Actor.Groups, " ") != "okta/sales,temps …+1" ||
 		!strings.HasPrefix(got.Reason, "forbidden by vault!0; a group of this user may be a list with okta/temps") {
-		t.Errorf("%q: %q", got.Actor.Groups, got.Reason)
+		t.Errorf("denial record has groups %q and reason %q, want \"okta/sales,temps\" listed, and named as a possible list with okta/temps",
+			got.Actor.Groups, got.Reason)
 	}
 }

@@ -38,7 +38,7 @@ func newTwoServerMesh(t *testing.T, routes string, status *atomic.Int64) (*testM
 	_, port, _ := net.SplitHostPort(mesh.app.Listener.Addr().String())
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.2:"+port)
 	if err != nil {
-		t.Skipf("no second loopback address: %v", err)
+		t.Skipf("cannot listen on the second loopback address 127.0.0.2: %v", err)
 	}
 	second := &httptest.Server{Listener: l, Config: &http.Server{Handler: app, ReadHeaderTimeout: patience}}
 	second.Start()
@@ -64,18 +64,19 @@ func TestLoginThatFailsAtOneAddressWarns(t *testing.T) {
 	token, _ := mesh.signInAs("okta/sre")
 	ping := func() int { return mesh.do(mesh.callMCP(token, rpc("ping", "{}"))).StatusCode }
 
-	mesh.eventually("a refusal", func() bool { return ping() == http.StatusBadGateway })
-	mesh.eventually("a warning", func() bool { return len(mesh.proxy.LoginWarnings()) > 0 })
-	mesh.eventually("a login at the other server", func() bool { return ping() == http.StatusOK })
+	mesh.eventually("a request fails with 502", func() bool { return ping() == http.StatusBadGateway })
+	mesh.eventually("the proxy reports a login warning", func() bool { return len(mesh.proxy.LoginWarnings()) > 0 })
+	mesh.eventually("a request succeeds at the other server", func() bool { return ping() == http.StatusOK })
 
 	got := mesh.proxy.LoginWarnings()
 	if len(got) != 1 || !strings.Contains(got[0].Text, "at 127.0.0.2:") || len(answering(mesh.proxy)) > 0 {
-		t.Errorf("warnings: %v; healthy: %v", got, answering(mesh.proxy))
+		t.Errorf("login warnings = %v and healthy routes = %v, want one warning about 127.0.0.2 and no healthy route",
+			got, answering(mesh.proxy))
 	}
 
 	names.Set("127.0.0.1")
 	mesh.proxy.CheckHealthOnce(t.Context(), "prod")
-	mesh.eventually("no warning for an address that has left the name", func() bool {
+	mesh.eventually("the warning is gone after the address was removed from DNS", func() bool {
 		return len(mesh.proxy.LoginWarnings()) == 0
 	})
 }
@@ -87,7 +88,7 @@ func TestDoctorTriesEachAddress(t *testing.T) {
 	status.Store(http.StatusUnauthorized)
 	mesh, _ := newTwoServerMesh(t, loginRoute("mcp: {}"), &status)
 	if got := mesh.logInAsDoctor(); !strings.HasPrefix(got, "failure: at 127.0.0.2:") {
-		t.Errorf("login: %s", got)
+		t.Errorf("doctor's login result = %s, want a failure at 127.0.0.2", got)
 	}
 
 	status.Store(http.StatusServiceUnavailable)
@@ -95,7 +96,7 @@ func TestDoctorTriesEachAddress(t *testing.T) {
 		mesh, _ = newTwoServerMesh(t, appRoute("app", fields), &status)
 		_, err := mesh.proxy.Targets()[0].Try(t.Context())
 		if got := fmt.Sprint(err); !strings.HasPrefix(got, "at 127.0.0.2:") || !strings.Contains(got, "503") {
-			t.Errorf("HTTP with %q: %s", fields, got)
+			t.Errorf("doctor's HTTP check with route fields %q = %s, want a 503 at 127.0.0.2", fields, got)
 		}
 	}
 }

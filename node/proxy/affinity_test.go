@@ -53,7 +53,8 @@ func TestAffinity(t *testing.T) {
 	cookies := first.Cookies()
 	if len(cookies) != 1 || !cookies[0].HttpOnly || !cookies[0].Secure || cookies[0].Path != "/" ||
 		cookies[0].SameSite != http.SameSiteLaxMode || !strings.HasPrefix(cookies[0].Name, session.CookiePrefix) {
-		t.Fatalf("cookies: %v", first.Header["Set-Cookie"])
+		t.Fatalf("Set-Cookie = %v, want one affinity cookie that is HttpOnly, Secure, SameSite=Lax and for path /",
+			first.Header["Set-Cookie"])
 	}
 
 	instance := first.Header.Get("X-Instance")
@@ -68,8 +69,8 @@ func TestAffinity(t *testing.T) {
 		}
 		res := mesh.do(r)
 		if res.Header.Get("X-Instance") != instance || len(res.Cookies()) != 0 || strings.Contains(res.body, "iapmesh") {
-			t.Fatalf("request %d: %s, not %s; cookies %v, the application got %s", i, res.Header.Get("X-Instance"), instance,
-				res.Header["Set-Cookie"], res.body)
+			t.Fatalf("request %d went to instance %s, want %s; Set-Cookie = %v, want none; the application got the cookies %s, want none of the mesh's",
+				i, res.Header.Get("X-Instance"), instance, res.Header["Set-Cookie"], res.body)
 		}
 	}
 
@@ -86,7 +87,8 @@ func TestAffinity(t *testing.T) {
 		c := *cookies[0]
 		c.Value = tc.value
 		if got := mesh.get(tc.host, tc.path, &c); got.StatusCode != http.StatusOK || len(got.Cookies()) != tc.want {
-			t.Errorf("%s: %d, cookies %v", name, got.StatusCode, got.Header["Set-Cookie"])
+			t.Errorf("%s: got status %d with Set-Cookie %v, want 200 and %v cookies",
+				name, got.StatusCode, got.Header["Set-Cookie"], tc.want)
 		}
 	}
 
@@ -95,12 +97,13 @@ func TestAffinity(t *testing.T) {
 	moved := mesh.get("chat.example.com", "/", cookies[0])
 	next := moved.Header.Get("X-Instance")
 	if next == "" || next == instance || len(moved.Cookies()) != 1 {
-		t.Fatalf("%d %q, cookies %v", moved.StatusCode, next, moved.Header["Set-Cookie"])
+		t.Fatalf("after the instance stopped: got status %d from instance %q with Set-Cookie %v, want another instance and one new cookie",
+			moved.StatusCode, next, moved.Header["Set-Cookie"])
 	}
 
 	for range 10 {
 		if got := mesh.get("chat.example.com", "/", moved.Cookies()[0]).Header.Get("X-Instance"); got != next {
-			t.Fatalf("%s, not %s", got, next)
+			t.Fatalf("request with the new cookie went to instance %s, want %s", got, next)
 		}
 	}
 }

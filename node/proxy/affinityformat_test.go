@@ -22,6 +22,6 @@ func TestAReleasedAffinityCookieOpens(t *testing.T) {
 	raw, _ := base64.RawURLEncoding.DecodeString(sealed)
 	box := (&Proxy{cfg: Config{Secrets: fixedSecret{}, Now: time.Now}}).affinityCipher(view)
 	if plain, err := box.Open(nil, nil, raw, nil); err != nil || string(plain) != "an upstream" {
-		t.Errorf("opened %q: %v", plain, err)
+		t.Errorf("Open = %q, %v, want \"an upstream\"", plain, err)
 	}
 }

@@ -24,12 +24,13 @@ func TestAfterAnswerRunsAheadOfTheDiskOnlyBriefly(t *testing.T) {
 	defer release()
 	first := get()
 	if first.StatusCode != http.StatusOK || len(mesh.of(first)) == 0 {
-		t.Fatalf("while the disk stalls: %d %s, records %v", first.StatusCode, first.body, mesh.of(first))
+		t.Fatalf("while the disk stalls: response = %d %s with audit records %v, want 200 and a record",
+			first.StatusCode, first.body, mesh.of(first))
 	}
-	mesh.eventually("a refusal, because the first record is late", func() bool { return get().code() == "not_recorded" })
+	mesh.eventually("requests are refused because the first record is overdue", func() bool { return get().code() == "not_recorded" })
 
 	release()
-	mesh.eventually("a response again", func() bool { return get().StatusCode == http.StatusOK })
+	mesh.eventually("requests succeed again", func() bool { return get().StatusCode == http.StatusOK })
 }
 
 func TestAfterAnswerRefusesAfterAFailedWrite(t *testing.T) {
@@ -39,11 +40,11 @@ func TestAfterAnswerRefusesAfterAFailedWrite(t *testing.T) {
 
 	d.failing.Store(true)
 	mesh.get("billing.example.com", "/", cookie)
-	mesh.eventually("the write, for which nobody waits", func() bool { return mesh.auditLog.Healthy() != nil })
+	mesh.eventually("the background write has failed", func() bool { return mesh.auditLog.Healthy() != nil })
 
 	d.failing.Store(false)
 	if res := mesh.get("billing.example.com", "/", cookie); res.code() != "not_recorded" {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("response after a failed write = %d %s, want the code \"not_recorded\"", res.StatusCode, res.body)
 	}
 }
 
@@ -57,7 +58,8 @@ func TestAfterAnswerIsNotForDenialsAndStreams(t *testing.T) {
 
 	for name, res := range map[string]response{"stream": mesh.do(stream), "denial": mesh.get("billing.example.com", "/", staff)} {
 		if res.code() != "not_recorded" {
-			t.Errorf("%s: %d %s", name, res.StatusCode, res.body)
+			t.Errorf("%s while the disk stalls: response = %d %s, want the code \"not_recorded\"",
+				name, res.StatusCode, res.body)
 		}
 	}
 	mesh.kind(audit.KindDecision, 2)

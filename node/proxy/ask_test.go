@@ -109,12 +109,12 @@ func TestIngressAsksWhetherARequestMayPass(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if res := mesh.ask(byParts(tc.method, tc.host, tc.uri), tc.cookie, tc.more); res.StatusCode != tc.parts {
-				t.Errorf("by parts: %d, want %d: %s", res.StatusCode, tc.parts, res.body)
+				t.Errorf("forward auth with X-Forwarded-* headers: status = %d, want %d: %s", res.StatusCode, tc.parts, res.body)
 			}
 
 			res := mesh.ask(byURL(tc.method, tc.host, tc.uri), tc.cookie, tc.more)
 			if res.StatusCode != tc.url {
-				t.Errorf("by URL: %d, want %d: %s", res.StatusCode, tc.url, res.body)
+				t.Errorf("forward auth with X-Original-Url: status = %d, want %d: %s", res.StatusCode, tc.url, res.body)
 			}
 
 			to, want := res.Header.Get("Location"), ""
@@ -122,7 +122,7 @@ func TestIngressAsksWhetherARequestMayPass(t *testing.T) {
 				want = "/.iapmesh/sign_in?rd=%2Fa%3Fb%3D1%26c"
 			}
 			if to != want {
-				t.Errorf("by URL: sign in at %q, want %q", to, want)
+				t.Errorf("forward auth with X-Original-Url: Location = %q, want %q", to, want)
 			}
 		})
 	}
@@ -159,7 +159,7 @@ func TestDescriptionsMustBeCompleteAndOfOneForm(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if res := mesh.ask(tc.as, ana, tc.more); res.StatusCode != tc.want || res.Header.Get("Cookie") != "" {
-				t.Errorf("%d, want %d: %s", res.StatusCode, tc.want, res.body)
+				t.Errorf("forward auth: status = %d, want %d without a Cookie header: %s", res.StatusCode, tc.want, res.body)
 			}
 		})
 	}
@@ -177,13 +177,13 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 	direct := mesh.get("billing.example.com", "/", mesh.ana()).echo(t).Headers
 	for _, name := range []string{"X-Forwarded-User", "X-Forwarded-Groups", "X-Acme-Subject", "Remote-Name"} {
 		if h.Get(name) == "" || h.Get(name) != direct.Get(name) {
-			t.Errorf("%s %q, want %q", name, h.Get(name), direct.Get(name))
+			t.Errorf("forward-auth header %s = %q, want %q as in a proxied request", name, h.Get(name), direct.Get(name))
 		}
 	}
 
 	for _, name := range []string{"X-Iapmesh-Jwt-Assertion", "Cf-Access-Jwt-Assertion"} {
 		if strings.Count(h.Get(name), ".") != 2 {
-			t.Errorf("%s: %q", name, h.Get(name))
+			t.Errorf("forward-auth header %s = %q, want a JWT", name, h.Get(name))
 		}
 	}
 
@@ -191,18 +191,18 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 		"X-Forwarded-Host": "billing.example.com", "X-Forwarded-Proto": "https", "X-Iapmesh-Region": "eu-west",
 		"X_iapmesh_jwt_assertion": "", "X-Rewrite-Url": "", "X-Forwarded-Uri": "", "Proxy-Authorization": ""} {
 		if got := h[name]; len(got) != 1 || got[0] != want {
-			t.Errorf("%s for the application: %q, want %q", name, got, want)
+			t.Errorf("forward-auth header %s = %q, want %q", name, got, want)
 		}
 	}
 	if got := h["X-Mine"]; got != nil {
-		t.Errorf("a header that stays as it is: %q", got)
+		t.Errorf("the forward-auth response has X-Mine = %q, want unrelated headers left out", got)
 	}
 
 	r := mesh.kind("decision", 1)[0]
 	if r.Route != "billing" || r.Host != "billing.example.com" || r.Path != "/invoices" || r.Method != "GET" ||
 		r.SourceIP != "203.0.113.9" || r.Actor.Email != "ana@example.com" || r.Destination != "127.0.0.1" ||
 		r.RequestID == "mine" || r.RequestID != h.Get("X-Request-Id") {
-		t.Errorf("recorded %+v", r)
+		t.Errorf("decision record = %+v, want the described request, with the mesh's own request ID", r)
 	}
 
 	// The mesh's own token is removed from Authorization, but the application's credentials pass through.
@@ -211,21 +211,22 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 	} {
 		res := mesh.ask(byParts("GET", host, "/"), nil, map[string]string{"Authorization": tc.sent})
 		if got := res.Header.Get("Authorization"); got != tc.want || res.StatusCode != http.StatusOK {
-			t.Errorf("%s: %d, Authorization %q", host, res.StatusCode, got)
+			t.Errorf("forward auth for %s: status = %d with Authorization %q, want 200 with %q",
+				host, res.StatusCode, got, tc.want)
 		}
 	}
 
 	h = mesh.ask(byParts("GET", "logs.example.com", "/"), nil, map[string]string{"X-Debug": "1", "X_Scope_OrgID": "hr"}).Header
 	for name, want := range map[string]string{"X-Scope-Orgid": "finance", "X-Debug": "", "X_scope_orgid": ""} {
 		if got := h[name]; len(got) != 1 || got[0] != want {
-			t.Errorf("%s of the route: %q, want %q", name, got, want)
+			t.Errorf("header %s from the route's request_headers = %q, want %q", name, got, want)
 		}
 	}
 
 	// Forged identity headers are cleared for anonymous requests too.
 	h = mesh.ask(byParts("GET", "open.example.com", "/"), nil, claimed).Header
 	if got, sent := h["X-Iapmesh-Jwt-Assertion"]; !sent || got[0] != "" {
-		t.Errorf("an assertion about nobody: %q", got)
+		t.Errorf("assertion header for an anonymous request = %q, want it present and empty", got)
 	}
 }
 
@@ -249,10 +250,11 @@ func TestOnlyIngressesMayAsk(t *testing.T) {
 			res := mesh.do(r)
 			if saw := res.echo(t); saw.Path != "/oauth2/auth" || saw.Headers.Get("X-Original-Url") != "" ||
 				res.Header.Get("X-Iapmesh-Jwt-Assertion") != "" {
-				t.Errorf("the application saw %+v, the user %v", saw, res.Header)
+				t.Errorf("the application saw %+v and the client got the headers %v, want an ordinary proxied request without X-Original-Url, and no assertion for the client",
+					saw, res.Header)
 			}
 			if res := mesh.ask(byURL("GET", "billing.example.com", "/"), mesh.ana(), nil); res.StatusCode != 404 {
-				t.Errorf("at a host that is not the mesh's: %d", res.StatusCode)
+				t.Errorf("forward-auth request to the node's own host name: status = %d, want 404", res.StatusCode)
 			}
 		})
 	}
@@ -262,7 +264,8 @@ func TestRouteWithoutUpstreamServesOnlyIngresses(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: askRoutes, asking: "10.0.0.0/8"})
 	if res := mesh.get("wiki.example.com", "/public/x", mesh.ana()); res.code() != "not_found" {
-		t.Errorf("%d %s", res.StatusCode, res.code())
+		t.Errorf("direct request to a route without upstreams = %d %s, want the code \"not_found\"",
+			res.StatusCode, res.code())
 	}
 }
 
@@ -276,19 +279,20 @@ func TestIngressGetsNoYesWithoutARecordOrByAnOldView(t *testing.T) {
 	asks := func() response { return mesh.ask(byParts("GET", "billing.example.com", "/"), mesh.ana(), nil) }
 
 	if res := asks(); res.StatusCode != http.StatusOK {
-		t.Fatalf("%d %s", res.StatusCode, res.body)
+		t.Fatalf("forward auth with a fresh view = %d %s, want 200", res.StatusCode, res.body)
 	}
 
 	age.Store(int64(6 * time.Second))
 	if res := asks(); res.StatusCode != http.StatusServiceUnavailable || res.code() != "stale" {
-		t.Errorf("by an old view: %d %s", res.StatusCode, res.body)
+		t.Errorf("forward auth with a stale view = %d %s, want 503 \"stale\"", res.StatusCode, res.body)
 	}
 
 	age.Store(0)
 	disk.failing.Store(true)
 	if res := asks(); res.StatusCode != http.StatusServiceUnavailable || res.code() != "not_recorded" ||
 		res.Header.Get("X-Iapmesh-Jwt-Assertion") != "" {
-		t.Errorf("without a record: %d %s", res.StatusCode, res.body)
+		t.Errorf("forward auth with a failing disk = %d %s, want 503 \"not_recorded\" without an assertion",
+			res.StatusCode, res.body)
 	}
 }
 
@@ -314,7 +318,8 @@ func TestIngressGetsARenewedTokenThatOneCookieHolds(t *testing.T) {
 
 			res := mesh.ask(byURL("GET", "billing.example.com", "/"), nil, map[string]string{"Cookie": strings.Join(sent, "; ")})
 			if got := res.Header["Set-Cookie"]; res.StatusCode != http.StatusOK || (len(got) == 1) != tc.want || len(got) > 1 {
-				t.Errorf("%d, %d cookies", res.StatusCode, len(got))
+				t.Errorf("forward auth returned %d with %d cookies, want 200 with a single renewed cookie = %v",
+					res.StatusCode, len(got), tc.want)
 			}
 		})
 	}
@@ -336,7 +341,8 @@ func TestAnIngressMayCallAWebSocketWSS(t *testing.T) {
 	} {
 		res := mesh.ask(tc.as, mesh.ana(), tc.more)
 		if res.StatusCode != tc.want || tc.want == 200 && res.Header.Get("X-Forwarded-Proto") != "https" {
-			t.Errorf("%s: %d, want %d: %v", name, res.StatusCode, tc.want, res.Header)
+			t.Errorf("%s: status = %d, want %d, and X-Forwarded-Proto: https if allowed; headers: %v",
+				name, res.StatusCode, tc.want, res.Header)
 		}
 	}
 }

@@ -43,7 +43,7 @@ func TestAssertionHeadersAreStrippedOnlyForTheirApplication(t *testing.T) {
 		for name := range sent {
 			removed := len(got[name]) > 0 && got.Get(name) == ""
 			if want := name == "X-Claim" || name == "X-Wiki" && host == "wiki"; removed != want {
-				t.Errorf("%s: the ingress is told to remove %s: %t, want %t", host, name, removed, want)
+				t.Errorf("%s: the forward-auth response clears %s = %t, want %t", host, name, removed, want)
 			}
 		}
 	}

@@ -45,7 +45,8 @@ func TestRevokedSessionIsAttributedForEveryKindOfClient(t *testing.T) {
 			send(mesh, cookie)
 
 			if counted := mesh.refused.list(); len(counted) > 0 || len(mesh.refused.records) != 1 {
-				t.Fatalf("counted %q and recorded %+v, want only one record", counted, mesh.refused.records)
+				t.Fatalf("refusals: counted %q and recorded %+v, want none counted and exactly one record",
+					counted, mesh.refused.records)
 			}
 			r := &mesh.refused.records[0]
 			facts := auditfacts.Of(r)
@@ -54,7 +55,7 @@ func TestRevokedSessionIsAttributedForEveryKindOfClient(t *testing.T) {
 				t.Errorf("record = %s, want a refusal of ana's revoked session", r.AppendJSON(nil))
 			}
 			if r.Privileged() {
-				t.Error("the record may use the spool's reserve, which a flood could then fill")
+				t.Error("the refusal record is privileged, want it unprivileged so that a flood cannot fill the spool's reserve")
 			}
 		})
 	}
@@ -72,6 +73,6 @@ func TestRedirectToSignInIsNotCountedAsARefusal(t *testing.T) {
 
 	want := []string{"127.0.0.1 billing sign_in_required", "127.0.0.1 billing unauthenticated"}
 	if got := mesh.refused.list(); !slices.Equal(got, want) {
-		t.Errorf("counted %q, want %q", got, want)
+		t.Errorf("counted refusals = %q, want %q", got, want)
 	}
 }

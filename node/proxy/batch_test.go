@@ -63,12 +63,13 @@ func TestHTTP2AnswersAreSentTogether(t *testing.T) {
 		}
 		defer res.Body.Close()
 		if body, err := io.ReadAll(res.Body); err != nil || res.ProtoMajor != 2 || string(body) != text(n) {
-			t.Errorf("answer %d: %s, %d bytes, %v", n, res.Proto, len(body), err)
+			t.Errorf("response %d: got %s with %d bytes (read error %v), want HTTP/2 and the complete body",
+				n, res.Proto, len(body), err)
 		}
 	}
 
 	get(1) // a lone response must be sent without a later one to flush it
-	mesh.eventually("two records in one write", func() bool {
+	mesh.eventually("one write contains two TLS records", func() bool {
 		var users sync.WaitGroup
 		for i := range 32 {
 			users.Go(func() { get(i * i * i) })

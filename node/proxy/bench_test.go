@@ -236,7 +236,7 @@ func (s *side) round(b *testing.B, name string, n int) {
 
 	for range s.conns {
 		if err := <-errs; err != nil {
-			b.Fatalf("%s: %v", name, err)
+			b.Fatalf("request from the benchmark client %s failed: %v", name, err)
 		}
 	}
 }

@@ -141,12 +141,13 @@ func TestStalledDownloadsHoldAtMostSixteenBulkBuffers(t *testing.T) {
 			_ = l.download(size, false)
 			ended.Store(true)
 		})
-		l.eventually("the download stalls", func() bool { return l.largeWrites.Load() > before || ended.Load() })
+		l.eventually("the download has stalled or ended", func() bool { return l.largeWrites.Load() > before || ended.Load() })
 	}
 	l.awaitLent(limit)
 
 	if err := l.download(size, false); err != nil || l.largeWrites.Load() != limit {
-		t.Errorf("one more download: %v, with %d large writes in total; want %d", err, l.largeWrites.Load(), limit)
+		t.Errorf("a download beyond the limit: got error %v with %d large writes in total, want success and still %d",
+			err, l.largeWrites.Load(), limit)
 	}
 
 	close(resume)
@@ -201,7 +202,7 @@ func TestPausedResponseIsDeliveredUpToThePause(t *testing.T) {
 			defer time.AfterFunc(patience, func() { res.Body.Close() }).Stop()
 
 			if _, err := io.ReadFull(res.Body, make([]byte, sent)); err != nil {
-				t.Errorf("read what the application sent before its pause: %v", err)
+				t.Errorf("reading the bytes sent before the application's pause: got error %v, want them delivered", err)
 			}
 		})
 	}

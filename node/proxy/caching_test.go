@@ -74,7 +74,8 @@ func TestProtectedResponsesArePrivate(t *testing.T) {
 		}
 
 		if res := mesh.get("billing.example.com", tc.path, cookie); cachingOf(res) != tc.want {
-			t.Errorf("%s: status %d with %q, want %q", name, res.StatusCode, cachingOf(res), tc.want)
+			t.Errorf("%s: status %d with Cache-Control|CDN-Cache-Control = %q, want %q",
+				name, res.StatusCode, cachingOf(res), tc.want)
 		}
 	}
 }
@@ -87,7 +88,8 @@ func TestRenewedSessionCookieIsPrivateOnPublicRoute(t *testing.T) {
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookies[0])
 	r.AddCookie(cookies[1])
 	if res := mesh.do(r); len(res.Cookies()) == 0 || cachingOf(res) != private {
-		t.Errorf("%d cookies with %q, want %q", len(res.Cookies()), cachingOf(res), private)
+		t.Errorf("the response has %d cookies and caching headers %q, want a renewed cookie and %q",
+			len(res.Cookies()), cachingOf(res), private)
 	}
 }
 
@@ -111,7 +113,8 @@ func TestEitherRegionMakesResponsePrivate(t *testing.T) {
 
 		res := mesh.get("billing.example.com", "/", cookie)
 		if region := res.Header.Get("X-Iapmesh-Region"); cachingOf(res) != tc.want || region != "us-east" {
-			t.Errorf("%q: got %q from %s", tc, cachingOf(res), region)
+			t.Errorf("rules and expected headers %q: got caching headers %q from region %s, want the expected headers from us-east",
+				tc, cachingOf(res), region)
 		}
 	}
 }

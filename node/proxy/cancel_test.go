@@ -60,7 +60,7 @@ func TestACancelRequestFindsTheProxyOfItsConnection(t *testing.T) {
 		t.Cleanup(func() { _ = ws.CloseNow() })
 		sends(ws, string(first))
 		if data, _ := readTunnel(t, ws, until); !strings.HasSuffix(data, until) {
-			t.Fatalf("the user got %q", data)
+			t.Fatalf("the client received %q, want it to end with %q", data, until)
 		}
 		return ws
 	}
@@ -71,7 +71,8 @@ func TestACancelRequestFindsTheProxyOfItsConnection(t *testing.T) {
 	opens(pgwire.First(pgwire.CancelRequest, []byte(key)), "")
 	sends(ws, sync)
 	if all += ", " + <-got + ", " + <-got; all != "E, cancel "+key+", P" {
-		t.Errorf("the database got %q, want a Parse that fails before the commit", all)
+		t.Errorf("the database received %q, want Execute, the cancel request, and then a Parse that fails before the commit",
+			all)
 	}
 
 	// A proxy in another region must refuse a relayed cancel request.
@@ -83,6 +84,6 @@ func TestACancelRequestFindsTheProxyOfItsConnection(t *testing.T) {
 	_, _ = io.WriteString(conn, "POST /.iapmesh/cancel?route=db HTTP/1.0\r\nX-Iapmesh-Relay: "+strings.Repeat("0", 32)+
 		"\r\nContent-Length: 8\r\n\r\n"+key)
 	if answer, _ := io.ReadAll(conn); !strings.Contains(string(answer), "only a proxy of the same region") {
-		t.Errorf("us-east answers %q", answer)
+		t.Errorf("response of the proxy in us-east = %q, want a refusal with \"only a proxy of the same region\"", answer)
 	}
 }

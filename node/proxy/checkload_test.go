@@ -26,7 +26,7 @@ func (mesh *testMesh) settleChecks(every time.Duration) {
 	}()
 	defer func() { <-stopped }()
 	defer stop()
-	mesh.eventually("the end of the checks", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
+	mesh.eventually("no route needs an HTTP health check", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
 }
 
 func TestHealthyApplicationIsRarelyChecked(t *testing.T) {
@@ -63,7 +63,7 @@ func TestHealthyApplicationIsRarelyChecked(t *testing.T) {
 			}
 
 			if checks != tc.checks {
-				t.Errorf("%d checks, want %d", checks, tc.checks)
+				t.Errorf("20 requests triggered %d health checks, want %d", checks, tc.checks)
 			}
 		})
 	}
@@ -86,11 +86,11 @@ func TestBrokenResponseDoesNotWakeAllRoutesOfAnIngress(t *testing.T) {
 
 	mesh.get("app0.example.com", "/", nil)
 	if !mesh.proxy.NeedsHTTPCheck() {
-		t.Fatal("the route of the broken response gets no check")
+		t.Fatal("no health check is due after a broken response, want one for its route")
 	}
 	mesh.settleChecks(200 * time.Millisecond) // each round in which no check has been answered yet adds one more route
 
 	if checks.Load() >= count {
-		t.Errorf("%d checks for %d routes", checks.Load(), count)
+		t.Errorf("one broken response triggered %d health checks, want fewer than the %d routes", checks.Load(), count)
 	}
 }

@@ -81,12 +81,12 @@ func TestHTTPHealthBelongsToAddressAndHost(t *testing.T) {
 
 			mesh.get("good.example.com", "/", nil)
 			if len(mesh.proxy.FailingUpstreams()) != 1 || slices.Contains(answering(mesh.proxy), "bad") {
-				t.Error("a response for the good application has cleared the bad one")
+				t.Error("a successful response for the good application cleared the bad route's failure, want it kept")
 			}
 
 			mesh.apply(settingsYAML + tc.routes + appRoute("new", ""))
 			if len(mesh.proxy.FailingUpstreams()) != 1 {
-				t.Error("an unrelated change has cleared the failure")
+				t.Error("an unrelated configuration change cleared the failure, want it kept")
 			}
 
 			repaired.Store(true)
@@ -100,7 +100,7 @@ func TestRoutesShareConnections(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: appRoute("a", "") + appRoute("b", ""),
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.RemoteAddr) })})
 
-	mesh.eventually("one connection for both routes", func() bool {
+	mesh.eventually("both routes use the same upstream connection", func() bool {
 		return mesh.get("a.example.com", "/", nil).body == mesh.get("b.example.com", "/", nil).body
 	})
 }
@@ -199,7 +199,7 @@ func TestActiveCheckFindings(t *testing.T) {
 
 			_, err := mesh.proxy.Targets()[0].Try(t.Context())
 			if (err == nil) != (tc.want == "") || !strings.Contains(fmt.Sprint(err), tc.want) {
-				t.Fatalf("doctor gets %v, want %q", err, tc.want)
+				t.Fatalf("doctor's check: got error %v, want one that contains %q (none if that is empty)", err, tc.want)
 			}
 			if tc.want != "" {
 				mesh.awaitFailing("app", tc.want)
@@ -242,24 +242,24 @@ func TestRedirectLoopBehindSignInCountsOnlyIfUsersMeetIt(t *testing.T) {
 			mesh.get("app.example.com", "/", ana)
 			mesh.get("app.example.com", "/bad", ana)
 			if _, err := mesh.proxy.Targets()[0].Try(t.Context()); !errors.As(err, new(*healthcheck.Inconclusive)) {
-				t.Fatalf("doctor gets %v", err)
+				t.Fatalf("doctor's anonymous check: got error %v, want Inconclusive", err)
 			}
-			mesh.eventually("a check that passes", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
+			mesh.eventually("the health check has passed", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
 			if len(answering(mesh.proxy)) != 1 {
-				t.Error("the working application does not count as healthy")
+				t.Error("the working application does not count as healthy, want it healthy")
 			}
 		}
 
 		raisesNoAlarm()
 
 		broken.Store(true)
-		mesh.eventually("a warning", func() bool {
+		mesh.eventually("the proxy reports a failing upstream", func() bool {
 			mesh.get("app.example.com", "/", ana)
 			return len(mesh.proxy.FailingUpstreams()) > 0
 		})
 		mesh.get("app.example.com", "/favicon.ico", ana) // this request succeeds, but must not clear the warning about the loop
 		if _, err := mesh.proxy.Targets()[0].Try(t.Context()); !healthcheck.IsMisconfigured(err) {
-			t.Errorf("doctor gets %v while users are in a loop", err)
+			t.Errorf("doctor's check while users are in a redirect loop: got error %v, want a misconfiguration", err)
 		}
 
 		broken.Store(false)
@@ -279,7 +279,7 @@ func TestApplicationThatPassesHeadersOnIsNoLoadBalancer(t *testing.T) {
 			mesh.do(r)
 		}
 		if got := mesh.proxy.UntrustedForwarders(); len(got) != want {
-			t.Errorf("with the hops %q, the forwarders are %v", hops, got)
+			t.Errorf("with X-Iapmesh-Hops %q: UntrustedForwarders = %v, want %v entries", hops, got, want)
 		}
 	}
 }
@@ -302,12 +302,12 @@ func TestUsersCannotRaiseAnHTTPWarning(t *testing.T) {
 
 	for _, attempt := range [][2]string{{"invented", "/"}, {"real", "/out"}, {"real", "/loop"}} {
 		before := checks.Load()
-		mesh.eventually("a check", func() bool {
+		mesh.eventually("the request has triggered a health check", func() bool {
 			mesh.get(attempt[0]+".example.org", attempt[1], nil)
 			return checks.Load() > before
 		})
 		if got := mesh.proxy.FailingUpstreams(); len(got) > 0 {
-			t.Errorf("%v has raised %v", attempt, got)
+			t.Errorf("a user's request to %v raised the warnings %v, want none", attempt, got)
 		}
 	}
 }
@@ -328,16 +328,17 @@ func TestActiveCheckLooksLikeAnAnonymousRequest(t *testing.T) {
 
 	user, check := <-requests, <-requests
 	if check.Host != user.Host || check.RequestURI != user.RequestURI || check.Header.Get("X-Key") != "s3cret" {
-		t.Errorf("the check is for %s%s, with %v", check.Host, check.RequestURI, check.Header)
+		t.Errorf("the health check requested %s%s with headers %v, want the same host and URI as the user's request, and the secret header",
+			check.Host, check.RequestURI, check.Header)
 	}
 	for name := range user.Header {
 		if check.Header[name] == nil && name != "Accept-Encoding" {
-			t.Errorf("the check lacks %s", name)
+			t.Errorf("the health check lacks the header %s, which the user's request has", name)
 		}
 	}
 	for name := range check.Header {
 		if user.Header[name] == nil && name != "Accept" {
-			t.Errorf("only the check has %s", name)
+			t.Errorf("the health check has the header %s, which the user's request lacks", name)
 		}
 	}
 }
@@ -370,12 +371,13 @@ func TestHealthPathThatPassedBeforeEjectsNothing(t *testing.T) {
 			const rounds = 5
 			for range rounds {
 				if !mesh.proxy.CheckHealthOnce(t.Context(), "app") {
-					t.Fatal("the upstream is ejected")
+					t.Fatal("the health check ejected the upstream, want it kept in load balancing")
 				}
 			}
 
 			if checks.Load() > rounds+1 {
-				t.Errorf("%d requests in %d rounds", checks.Load(), rounds)
+				t.Errorf("the health path got %d requests in %d rounds, want at most one more than the number of rounds",
+					checks.Load(), rounds)
 			}
 			if tc.warning != "" {
 				mesh.awaitFailing("app", tc.warning)
@@ -406,7 +408,7 @@ func TestChecksSendThePortOfUsers(t *testing.T) {
 			_, err := mesh.proxy.Targets()[0].Try(t.Context())
 
 			if healthy := mesh.proxy.CheckHealthOnce(t.Context(), "app"); err != nil || !healthy {
-				t.Errorf("doctor gets %v; healthy: %t", err, healthy)
+				t.Errorf("doctor's check returned error %v and healthy = %t, want no error and healthy", err, healthy)
 			}
 		})
 	}
@@ -426,19 +428,19 @@ func TestRefusalsAreNeitherHealthyNorFailing(t *testing.T) {
 	mesh.get("app.example.com", "/", nil)
 	mesh.eventually("a check that passes", checked)
 	if len(answering(mesh.proxy)) > 0 {
-		t.Error("an application that answers only 400 is healthy")
+		t.Error("an application that responds only with 400 counts as healthy, want it not to")
 	}
 
 	status.Store(http.StatusForbidden)
 	if _, err := mesh.proxy.Targets()[0].Try(t.Context()); !errors.Is(err, healthcheck.ErrClientRefused) {
-		t.Errorf("doctor gets %v", err)
+		t.Errorf("doctor's check of an application that responds with 403: got error %v, want ErrClientRefused", err)
 	}
 	mesh.eventually("a check that passes", checked)
 
 	status.Store(http.StatusOK)
 	mesh.get("app.example.com", "/", nil)
 	if len(answering(mesh.proxy)) != 1 {
-		t.Error("it is not healthy after a user was served")
+		t.Error("the application does not count as healthy after serving a user, want it healthy")
 	}
 }
 
@@ -461,7 +463,7 @@ func FuzzRedirect(f *testing.F) {
 		requests.Store(0)
 		_, _ = mesh.proxy.Targets()[0].Try(t.Context())
 		if n := requests.Load(); n == 0 || n > 2*11 {
-			t.Errorf("%d requests", n)
+			t.Errorf("the check's request count = %d, want 1 to 22 (100 is added for a request to another host)", n)
 		}
 	})
 }
@@ -475,12 +477,12 @@ func TestFailingLoginMakesItsUpstreamFail(t *testing.T) {
 	})
 	mesh.storeSecret("token", "Bearer old")
 	if !mesh.proxy.CheckHealthOnce(t.Context(), "prod") || len(answering(mesh.proxy)) != 1 {
-		t.Fatal("the server does not answer")
+		t.Fatal("the upstream does not count as healthy before the login, want it healthy")
 	}
 
 	mesh.logInAsDoctor()
 
 	if !mesh.proxy.CheckHealthOnce(t.Context(), "prod") || len(answering(mesh.proxy)) != 0 {
-		t.Error("it must stay in load balancing, but not count as healthy")
+		t.Error("after a failed login, want the upstream kept in load balancing but not counted as healthy")
 	}
 }

@@ -28,7 +28,8 @@ func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
 	near, far := mesh.near.Connections(nil), mesh.far[0].Connections(nil)
 	if len(near) != 1 || len(far) != 1 || near[0].AtServer || !far[0].AtServer || near[0].Id != far[0].Id ||
 		far[0].FromNodeId != "eu" || far[0].Email != "ana@example.com" || !far[0].StartedAt.IsValid() {
-		t.Fatalf("the first node lists %v, and the second %v", near, far)
+		t.Fatalf("the user's node lists %v and the server's node lists %v, want the same single connection of ana, relayed from eu",
+			near, far)
 	}
 
 	c := far[0]
@@ -37,7 +38,7 @@ func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
 		{User: "bob@example.com"}: 0, {Route: "other"}: 0, {Id: "other"}: 0,
 	} {
 		if got := mesh.far[0].Connections(filter); len(got) != want {
-			t.Errorf("%v matches %v", filter, got)
+			t.Errorf("Connections(%v) = %v, want %v connections", filter, got, want)
 		}
 	}
 
@@ -49,11 +50,11 @@ func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
 	cancel()
 	if end(noWait, mesh.far[0], "other", false) || !end(noWait, mesh.near, c.Id, true) ||
 		!end(noWait, mesh.far[0], c.Id, false) {
-		t.Fatal("a node has found the wrong connections")
+		t.Fatal("want EndConnection to return false for an unknown ID, and true for the connection at both nodes")
 	}
 
 	if left := mesh.far[0].Connections(nil); len(left) > 0 {
-		t.Errorf("after its end: %v", left)
+		t.Errorf("connections after EndConnection = %v, want none", left)
 	}
 	return c
 }
@@ -69,7 +70,7 @@ func (mesh *farMesh) bothRecord(id, reason string) {
 		})
 	}
 	if left := mesh.near.Connections(nil); len(left) > 0 {
-		mesh.t.Errorf("the first node still lists %v", left)
+		mesh.t.Errorf("connections at the user's node = %v, want none", left)
 	}
 }
 
@@ -88,7 +89,7 @@ func TestEachSchemeIsListedAndEnded(t *testing.T) {
 		t.Run(s.Name, func(t *testing.T) {
 			t.Parallel()
 			if routes[s.Name] == "" {
-				t.Fatal("add a route of this scheme")
+				t.Fatal("this test has no route for the scheme; add one to routes")
 			}
 			two, account := newFarMesh(t, options{}, "us"), ""
 			if s.Gateway {
@@ -110,13 +111,14 @@ func TestEachSchemeIsListedAndEnded(t *testing.T) {
 
 			c := two.endsRelayed(reason)
 			if c.Protocol != s.Name || c.Account != account || c.Server != "127.0.0.1:"+mesh.port || c.Route != "db" {
-				t.Errorf("listed as %v", c)
+				t.Errorf("listed connection = %v, want this scheme's protocol and account, the test server and the route db", c)
 			}
 
 			got, end := readTunnel(t, ws, "")
 			if s.Gateway && !strings.Contains(got, "An administrator has ended the connection: "+reason) ||
 				!strings.HasPrefix(end, "ended by an administrator: it blocks the release üü") {
-				t.Errorf("the user reads %q, then %q", got, end)
+				t.Errorf("the client read %q and then the close reason %q, want both to say that an administrator ended the connection, and why",
+					got, end)
 			}
 
 			_ = ws.CloseNow()
@@ -149,9 +151,9 @@ func TestEndReportsAStatementLeftRunning(t *testing.T) {
 	resp := two.far[0].EndNodeConnection(t.Context(),
 		&iapmeshv1.EndNodeConnectionRequest{Id: two.far[0].Connections(nil)[0].Id, By: "eve", Reason: "why"})
 	if !resp.Found || resp.ClosedCleanly {
-		t.Errorf("the proxy answers %v", resp)
+		t.Errorf("EndNodeConnection = %v, want found but not closed cleanly", resp)
 	}
-	two.eventually("the outcome says so", func() bool {
+	two.eventually("the outcome record says that the statement may still run", func() bool {
 		return slices.ContainsFunc(two.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
 			return r.Reason == "ended by eve: why; its statement was not cancelled, and may still run"
 		})
@@ -174,7 +176,8 @@ func TestConnectionsToPodsAreListedAndEnded(t *testing.T) {
 		res.Body.Close()
 		if c.Protocol != tc.protocol || !strings.HasSuffix(c.Server, tc.server) ||
 			strings.HasSuffix(string(got), "ended by an administrator: it is late") != (tc.upgrade == "websocket") {
-			t.Errorf("%+v: listed as %v, and the user reads %q", tc, c, got)
+			t.Errorf("case %+v: listed connection = %v and the client read %q, want the case's protocol and server, and the reason only over WebSocket",
+				tc, c, got)
 		}
 		mesh.bothRecord(c.Id, "it is late")
 	}
@@ -188,7 +191,8 @@ func TestWhichStreamsOverHTTPAreConnections(t *testing.T) {
 	for name, field := range protocolFields {
 		want, decided := listed[name]
 		if !decided {
-			t.Errorf("%s: say here and in protocolOf of the gate whether it has connections", name)
+			t.Errorf("protocol %s is missing from listed; state here and in the gate's protocolOf whether it has connections",
+				name)
 		}
 		for i, path := range []string{podsPath + "/web/exec", podsPath + "?watch=1"} {
 			mesh := newTestMesh(t, options{routes: routeWith(field), app: http.HandlerFunc(switching)})
@@ -206,7 +210,8 @@ func TestWhichStreamsOverHTTPAreConnections(t *testing.T) {
 			got := mesh.proxy.Connections(nil)
 			res.Body.Close()
 			if len(got) != want[i] || res.StatusCode != http.StatusSwitchingProtocols && name != "mcp" {
-				t.Errorf("%s, %s: %s, listed: %v", name, path, res.Status, got)
+				t.Errorf("%s route, path %s: got %s with the connections %v, want 101 (except for mcp) and the number given in listed",
+					name, path, res.Status, got)
 			}
 		}
 	}
@@ -244,7 +249,7 @@ func TestKubectlWithATerminalIsWarnedOnce(t *testing.T) {
 			}
 			cancel()
 			if err != nil || rounds > 100_000 {
-				t.Fatalf("tty=%s: no line: %v", tty, err)
+				t.Fatalf("tty=%s: the session failed or no expiry warning arrived (error %v)", tty, err)
 			}
 			if string(message) != "\x01output" {
 				lines = append(lines, string(message))
@@ -253,7 +258,7 @@ func TestKubectlWithATerminalIsWarnedOnce(t *testing.T) {
 
 		if len(lines) != want || want > 0 && (!strings.HasPrefix(lines[0], "\x01\r\niapmesh: Your access as root ends in ") ||
 			!strings.HasSuffix(lines[0], "/.iapmesh/access/root to ask for more time.\r\n")) {
-			t.Errorf("tty=%s: %q", tty, lines)
+			t.Errorf("tty=%s: injected messages = %q, want %v warnings that the access as root ends", tty, lines, want)
 		}
 	}
 }

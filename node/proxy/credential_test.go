@@ -95,12 +95,13 @@ func TestProgramsSendTheirTokenInAHeader(t *testing.T) {
 
 			res := mesh.do(r)
 			if res.StatusCode != tc.want {
-				t.Fatalf("%d, want %d: %s", res.StatusCode, tc.want, res.body)
+				t.Fatalf("status = %d, want %d: %s", res.StatusCode, tc.want, res.body)
 			}
 			if tc.want == http.StatusOK {
 				e := res.echo(t)
 				if got := e.Headers.Get("Authorization"); got != tc.forwarded || e.Headers.Get("Proxy-Authorization") != "" {
-					t.Errorf("the application got %q and %q, want %q", got, e.Headers["Proxy-Authorization"], tc.forwarded)
+					t.Errorf("the application got Authorization %q and Proxy-Authorization %q, want %q and none",
+						got, e.Headers["Proxy-Authorization"], tc.forwarded)
 				}
 			}
 		})
@@ -139,7 +140,8 @@ func TestNoOtherPageUsesAPassword(t *testing.T) {
 			}
 
 			if res := mesh.do(r); res.StatusCode != tc.want || tc.want == 403 && res.code() != "cross_origin" {
-				t.Errorf("%d %s, want %d", res.StatusCode, res.code(), tc.want)
+				t.Errorf("response = %d %s, want status %d, with the code \"cross_origin\" if 403",
+					res.StatusCode, res.code(), tc.want)
 			}
 		})
 	}
@@ -189,14 +191,15 @@ func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
 					schemes = append(schemes, scheme)
 				}
 				if got := strings.Join(schemes, " "); res.StatusCode != http.StatusUnauthorized || got != tc.want {
-					t.Errorf("%s: %d, %q, want %q", from, res.StatusCode, got, tc.want)
+					t.Errorf("via the %s: got status %d with challenges %q, want 401 with %q", from, res.StatusCode, got, tc.want)
 				}
 				if told := strings.Contains(res.body, "iapmesh token billing.example.com"); told != (tc.want != "Cookie") {
-					t.Errorf("%s: %s", from, res.body)
+					t.Errorf("via the %s: body = %s, want a hint about \"iapmesh token\" only for non-browser clients",
+						from, res.body)
 				}
 				expired := strings.HasPrefix(name, "an expired")
 				if told := strings.Contains(res.body, "iapmesh login billing.example.com"); told != expired {
-					t.Errorf("%s: %s", from, res.body)
+					t.Errorf("via the %s: body = %s, want a hint about \"iapmesh login\" only for an expired token", from, res.body)
 				}
 			}
 		})
@@ -210,7 +213,8 @@ func TestGitShowsItsUserWhyItIsRefused(t *testing.T) {
 	r.Header.Set("User-Agent", "git/2.39.5")
 	if res := mesh.do(r); !strings.HasPrefix(res.Header.Get("Content-Type"), "text/plain") ||
 		!strings.HasPrefix(res.body, "Sign in first. ") {
-		t.Errorf("%s: %s", res.Header.Get("Content-Type"), res.body)
+		t.Errorf("response to git has Content-Type %s and body %s, want text/plain beginning with \"Sign in first.\"",
+			res.Header.Get("Content-Type"), res.body)
 	}
 }
 
@@ -237,7 +241,8 @@ func TestATokenInProxyAuthorizationReachesAnotherRegion(t *testing.T) {
 			echo := mesh.do(r).echo(t)
 			if got := http.Header(echo.Headers); echo.ServedBy != "us-east" || got.Get("X-Forwarded-User") != "00u1" ||
 				got.Get("Authorization") != "Bearer of-the-application" || got["Proxy-Authorization"] != nil {
-				t.Errorf("the application got %+v", echo)
+				t.Errorf("the application got %+v, want a request from us-east for user 00u1, with its own Authorization and no Proxy-Authorization",
+					echo)
 			}
 		})
 	}

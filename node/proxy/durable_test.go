@@ -115,7 +115,7 @@ func TestWhatWaitsForTheRecord(t *testing.T) {
 
 			select {
 			case <-answered:
-				t.Error("answered before the record was on disk")
+				t.Error("the response arrived before the audit record was on disk")
 			case <-hinted:
 				t.Error("early hints were sent before the record was on disk")
 			case <-called:
@@ -125,10 +125,10 @@ func TestWhatWaitsForTheRecord(t *testing.T) {
 
 			release()
 			if res := <-answered; res.StatusCode != http.StatusOK || res.body != "secret" {
-				t.Errorf("%d %s", res.StatusCode, res.body)
+				t.Errorf("response after the disk recovered = %d %s, want 200 \"secret\"", res.StatusCode, res.body)
 			}
 			if tc.path == "/hints" && len(hinted) != 1 {
-				t.Error("early hints never came")
+				t.Error("the client received no early hints after the disk recovered, want them forwarded")
 			}
 		})
 	}
@@ -169,13 +169,14 @@ func TestARecordThatCannotBeKept(t *testing.T) {
 			tc.fail(mesh, d)
 			res := mesh.get("billing.example.com", "/", cookie)
 			if res.StatusCode != tc.want || tc.want == 503 && res.code() != "not_recorded" {
-				t.Errorf("%d %v %s", res.StatusCode, res.Header, res.body)
+				t.Errorf("response = %d %v %s, want status %v, with the code \"not_recorded\" if 503",
+					res.StatusCode, res.Header, res.body, tc.want)
 			}
 			if tc.want == 503 && (strings.Contains(res.body, "secret") || res.Header.Get("Set-Cookie") != "") {
-				t.Errorf("the application's answer leaks: %v %s", res.Header, res.body)
+				t.Errorf("the 503 response leaks the application's cookie or body: %v %s", res.Header, res.body)
 			}
 			if tc.called == "once" && len(called) != 1 || tc.called == "never" && len(called) != 0 {
-				t.Errorf("the application was called %d times", len(called))
+				t.Errorf("the application was called %d times, want %v", len(called), tc.called)
 			}
 
 			mesh.auditLog.mu.Lock()
@@ -183,7 +184,7 @@ func TestARecordThatCannotBeKept(t *testing.T) {
 			mesh.auditLog.mu.Unlock()
 			if tc.gap != "" && !strings.Contains(gaps, tc.gap) || tc.gap == "" &&
 				strings.Contains(gaps, "not_durable") {
-				t.Errorf("gaps: %s", gaps)
+				t.Errorf("reported audit gaps = %s, want %q among them (no not_durable gap if that is empty)", gaps, tc.gap)
 			}
 		})
 	}
@@ -204,12 +205,12 @@ func TestADenialWaitsForItsRecord(t *testing.T) {
 
 	select {
 	case <-answered:
-		t.Error("answered before the record was on disk")
+		t.Error("the denial was sent before its audit record was on disk")
 	case <-time.After(50 * time.Millisecond):
 	}
 
 	release()
 	if res := <-answered; res.StatusCode != http.StatusForbidden {
-		t.Errorf("%d", res.StatusCode)
+		t.Errorf("status after the disk recovered = %d, want 403", res.StatusCode)
 	}
 }

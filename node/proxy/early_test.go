@@ -63,12 +63,12 @@ func TestTheRestOfABodyIsNoRequestAfterAnEarlyAnswer(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	mesh.eventually("the request is over", func() bool { return mesh.live.Stats(nil).Requests == 0 })
+	mesh.eventually("the request has finished", func() bool { return mesh.live.Stats(nil).Requests == 0 })
 	_, _ = io.WriteString(c, "GET /hidden HTTP/1.1\r\nHost: early.example.com\r\n\r\n")
 	_ = c.SetReadDeadline(time.Now().Add(bodyIsLate)) // the node may instead keep waiting for the rest of the body
 	if second, err := http.ReadResponse(answers, nil); err == nil {
 		defer second.Body.Close()
-		t.Errorf("it was answered, with %d", second.StatusCode)
+		t.Errorf("the smuggled request got a response with status %d, want none", second.StatusCode)
 	}
 }
 
@@ -95,12 +95,13 @@ func TestAClientThatStopsInItsBodyAfterAnEarlyAnswerLosesItsConnection(t *testin
 		t.Fatal(err)
 	}
 	if text, err := io.ReadAll(answer.Body); err != nil || string(text) != "early" || !answer.Close {
-		t.Errorf("%s %q, %v; it says that the connection ends: %v", answer.Status, text, err, answer.Close)
+		t.Errorf("response = %s %q (read error %v) with Connection: close = %v, want the body \"early\" and Connection: close",
+			answer.Status, text, err, answer.Close)
 	}
 
 	_ = c.SetReadDeadline(time.Now().Add(time.Minute))
 	if _, err := answers.ReadByte(); errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Error("the connection is still open")
+		t.Error("the connection is still open after a minute, want it closed")
 	}
 }
 
@@ -118,12 +119,12 @@ func TestABodyThatIsLateTouchesNoAnswerThatIsOver(t *testing.T) {
 	mesh.proxy.ServeHTTP(w, r)
 	w.over.Store(true)
 	if w.Body.String() != "early" {
-		t.Fatalf("%d %s", w.Code, w.Body)
+		t.Fatalf("response = %d %s, want the body \"early\"", w.Code, w.Body)
 	}
 
 	select {
 	case <-w.late:
-		t.Error("the deadline of its connection was changed")
+		t.Error("SetReadDeadline was called after the handler returned, want no further calls")
 	case <-time.After(bodyIsLate):
 	}
 }
@@ -149,7 +150,7 @@ func TestAClientThatStopsSendingGetsNoFalseAnswer(t *testing.T) {
 	}
 
 	if answer, err := io.ReadAll(c); len(answer) > 0 || err != nil {
-		t.Errorf("it gets %q: %v", answer, err)
+		t.Errorf("the client read %q with error %v, want the connection closed without a response", answer, err)
 	}
 }
 

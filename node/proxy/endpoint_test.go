@@ -58,7 +58,8 @@ func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
 						r.Method, r.URL.Opaque = call[0], path
 						res := mesh.do(r)
 						if got := server.calls.Load() > before; got != want {
-							t.Errorf("%s: %s %s %s: %s %s", group, call[0], path, call[1], res.Status, res.body)
+							t.Errorf("group %s: %s %s %s returned %s %s, want it forwarded to the server = %v",
+								group, call[0], path, call[1], res.Status, res.body, want)
 						}
 					}
 
@@ -67,7 +68,7 @@ func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
 						Host: "tools.example.com", Region: "eu-west", SourceIP: netip.MustParseAddr("192.0.2.1"), Now: time.Now(),
 					}, path, target.EveryRegion)
 					if got := err == nil && predicted.Allow; got != want {
-						t.Errorf("%s: %s: predicted %+v, %v", group, path, predicted, err)
+						t.Errorf("group %s, path %s: Predict = %+v, %v, want allowed = %v", group, path, predicted, err, want)
 					}
 				}
 			}
@@ -93,12 +94,14 @@ func TestToolRuleAdmitsNoPlainHTTPAtTheEndpoint(t *testing.T) {
 				r.Method = method
 				r.Header.Set("Accept", "*/*")
 				if res := mesh.do(r); (calls.Load() > before) != want {
-					t.Errorf("%s: %s: %s: %s", fields, group, method, res.Status)
+					t.Errorf("route with %s, group %s: plain %s returned %s, want it forwarded to the application = %v",
+						fields, group, method, res.Status, want)
 				}
 			}
 
 			if res := mesh.do(mesh.callMCP(token, "")); strings.Contains(res.body, "tickets") != want {
-				t.Errorf("%s: %s asks for an event stream: %s %s", fields, group, res.Status, res.body)
+				t.Errorf("route with %s, group %s: event stream request returned %s %s, want the application's JSON passed on = %v",
+					fields, group, res.Status, res.body, want)
 			}
 		}
 	}

@@ -84,7 +84,7 @@ func changed(t *testing.T, options []*corev3.HeaderValueOption, add bool) http.H
 	h := http.Header{}
 	for _, o := range options {
 		if o.GetAppend() == nil || o.GetAppend().GetValue() != add { //nolint:staticcheck // versions of Envoy differ on its successor
-			t.Errorf("%s: append %v, want %t", o.GetHeader().GetKey(), o.GetAppend(), add) //nolint:staticcheck // see above
+			t.Errorf("header %s has append = %v, want %t", o.GetHeader().GetKey(), o.GetAppend(), add) //nolint:staticcheck // see above
 		}
 		h.Add(o.GetHeader().GetKey(), o.GetHeader().GetValue())
 	}
@@ -127,11 +127,11 @@ func TestEnvoyAsksWhetherARequestMayPass(t *testing.T) {
 				}
 				answer := mesh.envoyAsks(tc.method, tc.host, tc.path, raw, tc.headers...)
 				if got := status(answer); got != tc.want {
-					t.Errorf("raw headers %t: %d, want %d: %v", raw, got, tc.want, answer)
+					t.Errorf("with raw headers = %t: status = %d, want %d: %v", raw, got, tc.want, answer)
 				}
 				h := changed(t, answer.GetDeniedResponse().GetHeaders(), false)
 				if to := h.Get("Location"); (to != "") != (tc.want == http.StatusFound) {
-					t.Errorf("raw headers %t: sign in at %q", raw, to)
+					t.Errorf("with raw headers = %t: Location = %q, want one only for status 302", raw, to)
 				}
 			}
 		})
@@ -152,30 +152,30 @@ func TestEnvoyLearnsWhatTheApplicationIsTold(t *testing.T) {
 	for name, want := range map[string]string{"Cookie": "a=1; b=J!rg", "X-Forwarded-For": "10.1.1.1, 203.0.113.9",
 		"X-Forwarded-User": "00u1", "Authorization": "Basic YTpi", "X-Mine": ""} {
 		if got := h.Get(name); got != want {
-			t.Errorf("%s for the application: %q, want %q", name, got, want)
+			t.Errorf("header %s for the application = %q, want %q", name, got, want)
 		}
 	}
 
 	if token := h["X-Iapmesh-Jwt-Assertion"]; len(token) != 1 || strings.Count(token[0], ".") != 2 {
-		t.Errorf("the assertion: %q", token)
+		t.Errorf("assertion header = %q, want exactly one JWT", token)
 	}
 
 	removed := answer.GetOkResponse().GetHeadersToRemove()
 	for _, name := range []string{"x_forwarded_user", "proxy-authorization", "x-envoy-internal", "upgrade"} {
 		if !slices.Contains(removed, name) {
-			t.Errorf("%s is not removed, only %q", name, removed)
+			t.Errorf("want %s among the headers to remove, got %q", name, removed)
 		}
 	}
 
 	toUser := changed(t, answer.GetOkResponse().GetResponseHeadersToAdd(), true)
 	if got := toUser["Set-Cookie"]; len(got) != 1 || len(toUser) != 1 {
-		t.Errorf("the user gets %q", toUser)
+		t.Errorf("response headers for the user = %q, want only one Set-Cookie", toUser)
 	}
 
 	r := mesh.kind("decision", 1)[0]
 	if r.Host != "billing.example.com" || r.Path != "/invoices" || r.Method != "GET" || r.SourceIP != "203.0.113.9" ||
 		r.Destination != "127.0.0.1" || r.RequestID == "of-envoy" || r.RequestID != h.Get("X-Request-Id") {
-		t.Errorf("recorded %+v", r)
+		t.Errorf("decision record = %+v, want the described request, with the mesh's own request ID", r)
 	}
 }
 
@@ -198,10 +198,10 @@ func TestQuestionsOfEnvoyAreBounded(t *testing.T) {
 
 			var answer authv3.CheckResponse
 			if len(res.body) < 5 {
-				t.Fatalf("%d %q", res.StatusCode, res.body)
+				t.Fatalf("response = %d %q, want a gRPC message", res.StatusCode, res.body)
 			}
 			if err := proto.Unmarshal([]byte(res.body[5:]), &answer); err != nil || status(&answer) != 400 {
-				t.Errorf("%v, %v", &answer, err)
+				t.Errorf("check response = %v (decode error %v), want a denial with status 400", &answer, err)
 			}
 		})
 	}
@@ -220,7 +220,7 @@ func TestOnlyEnvoyItselfMayAskAsEnvoy(t *testing.T) {
 			t.Parallel()
 			const path = "/envoy.service.auth.v3.Authorization/Check"
 			if saw := newTestMesh(t, o).get("open.example.com", path, nil).echo(t); saw.Path != path {
-				t.Errorf("the application saw %+v", saw)
+				t.Errorf("the application saw %+v, want the check proxied as an ordinary request", saw)
 			}
 		})
 	}
@@ -254,7 +254,7 @@ func FuzzEnvoy(f *testing.F) {
 			t.Fatal(err)
 		}
 		if status(&answer) == http.StatusOK && !bytes.Contains(bytes.ToLower(message), []byte("open.example.com")) {
-			t.Errorf("allowed: %v", &answer)
+			t.Errorf("a check that does not name the public host was allowed: %v", &answer)
 		}
 	})
 }

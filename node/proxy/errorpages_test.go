@@ -66,11 +66,11 @@ func TestAPageSaysWhatTheOwnerWroteToThoseWhoAreSignedIn(t *testing.T) {
 		res := mesh.asBrowser(http.MethodGet, test.host, "Accept: text/html", test.cookie)
 		for _, text := range test.texts {
 			if res.code() != test.code || !strings.Contains(res.body, text) {
-				t.Errorf("%s: %s, want %s with %q:\n%s", name, res.code(), test.code, text, res.body)
+				t.Errorf("%s: response code = %s, want %s with %q; page:\n%s", name, res.code(), test.code, text, res.body)
 			}
 		}
 		if _, main, _ := strings.Cut(res.body, "<main"); strings.Contains(main, test.hidden) {
-			t.Errorf("%s: the page says %q", name, test.hidden)
+			t.Errorf("%s: the page contains %q, want it hidden", name, test.hidden)
 		}
 	}
 }

@@ -106,21 +106,23 @@ func TestAFleetConnectsOnlyToAServerThatIsAllowed(t *testing.T) {
 				Host: strings.ToLower(server) + ".ssh.example.com", SourceIP: netip.MustParseAddr("127.0.0.1")},
 				resource.TunnelPrefix+mesh.port, nil)
 			if err != nil || predicted.Allow != (ws != nil) {
-				t.Errorf("%s: the prediction is %+v: %v", server, predicted, err)
+				t.Errorf("server %s: Predict = %+v, %v, want it to agree with the proxy's decision", server, predicted, err)
 			}
 			if dials := mesh.dials.Swap(0); got != want || dials != wantDials {
-				t.Errorf("%s: %q after %d connections, want %q", server, got, dials, want)
+				t.Errorf("server %s: result = %q after %d upstream connections, want %q after %v",
+					server, got, dials, want, wantDials)
 			}
 		}
 
 		_, known := mesh.open("web-1", nil, "")
 		if _, other := mesh.open("web-", nil, ""); known != other || known == "" {
-			t.Errorf("a stranger gets %q for a server, and %q for none", known, other)
+			t.Errorf("an unauthenticated client gets the code %q for an existing server and %q for an unknown one, want the same refusal",
+				known, other)
 		}
 
 		for _, r := range mesh.kind(audit.KindDecision, len(want)) {
 			if !strings.HasPrefix(r.Host, r.Detail["server"]+".ssh.") {
-				t.Errorf("the record of %s has the server %q", r.Host, r.Detail["server"])
+				t.Errorf("the decision record for host %s has server %q, want the host's first label", r.Host, r.Detail["server"])
 			}
 		}
 	}
@@ -138,12 +140,12 @@ func TestAccessEndsWhenTheServerOrTheAccountGoes(t *testing.T) {
 		mesh := newFleetMesh(t, both)
 		ws, _ := mesh.open("web-2", mesh.ana(), "ana")
 		if got, _ := readTunnel(t, ws, "welcome\n"); !strings.HasSuffix(got, "welcome\n") {
-			t.Fatalf("%s: %q", name, got)
+			t.Fatalf("%s: before the change, the client read %q, want the welcome line", name, got)
 		}
 
 		mesh.apply(mesh.yaml(after))
 		if got, _ := readTunnel(t, ws, ""); !strings.Contains(got, "no longer have access") {
-			t.Errorf("%s: %q", name, got)
+			t.Errorf("%s: after the change, the client read %q, want \"no longer have access\"", name, got)
 		}
 		_ = ws.CloseNow()
 	}
@@ -155,7 +157,7 @@ func TestAClientCannotNameTheAccountAsRulesDo(t *testing.T) {
 	ws, _ := mesh.open("web-1", mesh.ana(), "(own)")
 	defer ws.CloseNow()
 	if got, _ := readTunnel(t, ws, "welcome\n"); !strings.Contains(got, "may not use this account") {
-		t.Errorf("the user reads %q", got)
+		t.Errorf("the client read %q, want \"may not use this account\"", got)
 	}
 }
 
@@ -164,7 +166,7 @@ func TestDoctorSaysThatItChecksNoServerOfAFleet(t *testing.T) {
 	mesh := newFleetMesh(t, fleetServer("web-1", "eu-west"))
 	targets := mesh.proxy.Targets()
 	if len(targets) != 1 || !strings.Contains(fmt.Sprint(targets[0].LogIn(t.Context(), "", patience)), "do not check a fleet's servers") {
-		t.Errorf("the targets are %+v", targets)
+		t.Errorf("doctor's targets = %+v, want one whose login check says that a fleet's servers are not checked", targets)
 	}
 }
 
@@ -182,13 +184,13 @@ func BenchmarkFleet(b *testing.B) {
 		login := func() {
 			ws, refusal := mesh.open("web-1", cookie, "deploy")
 			if ws == nil {
-				b.Fatal(refusal)
+				b.Fatalf("the proxy refused the tunnel with the code %s", refusal)
 			}
 			defer ws.CloseNow()
 			for got := ""; !strings.HasSuffix(got, "welcome\n"); {
 				_, message, err := ws.Read(b.Context())
 				if got += string(message); err != nil {
-					b.Fatal(got, err)
+					b.Fatalf("reading the welcome line: got %q and error %v", got, err)
 				}
 			}
 		}

@@ -31,7 +31,7 @@ func TestFleetCommandsNameServerAndAccount(t *testing.T) {
 
 	ws, refusal := mesh.open("web-5", mesh.ana(), "deploy")
 	if ws == nil {
-		t.Fatal(refusal)
+		t.Fatalf("the proxy refused the tunnel with the code %s", refusal)
 	}
 	defer ws.CloseNow()
 
@@ -47,6 +47,6 @@ func TestFleetCommandsNameServerAndAccount(t *testing.T) {
 
 	if command.Detail["account"] != "deploy" || command.Detail["server"] != "web-5" ||
 		command.SourceIP == "" || command.Host != "web-5.ssh.example.com:"+mesh.port {
-		t.Errorf("the command is recorded as %+v", command)
+		t.Errorf("command record = %+v, want account deploy, server web-5, a source IP and the server's host", command)
 	}
 }

@@ -101,7 +101,7 @@ func (f *sshFleet) login(t *testing.T, server, accountAndResult string) {
 	t.Helper()
 	ws, refusal := f.open(server, f.ana(), accountAndResult)
 	if ws == nil {
-		t.Fatal(refusal)
+		t.Fatalf("the proxy refused the tunnel with the code %s", refusal)
 	}
 	defer ws.CloseNow()
 	_, _ = readTunnel(t, ws, "done\n")
@@ -110,7 +110,7 @@ func (f *sshFleet) login(t *testing.T, server, accountAndResult string) {
 // awaitProbe waits until a login probe has finished, and returns the host that it probed.
 func (f *sshFleet) awaitProbe() (host string) {
 	f.t.Helper()
-	f.eventually("a probe", func() bool {
+	f.eventually("a login probe has finished", func() bool {
 		for _, r := range f.kind(audit.KindDecision, 1) {
 			ended := func(o audit.Record) bool { return o.RequestID == r.RequestID }
 			if r.Detail[audit.DetailLoginCheck] != "" && slices.ContainsFunc(f.kind(audit.KindOutcome, 1), ended) {
@@ -135,21 +135,21 @@ func TestFleetThatDoesNotTrustTheCAIsAWarning(t *testing.T) {
 		f := newSSHFleet(t, names...)
 
 		f.login(t, "web-1", "deploy is refused")
-		f.eventually("a warning", func() bool { return f.warnings() != "" })
+		f.eventually("the proxy reports a login warning", func() bool { return f.warnings() != "" })
 		if got := f.warnings(); !strings.Contains(got, "server "+probed) || !strings.Contains(got, "ssh-ca fleet") {
-			t.Errorf("%v: %s", names, got)
+			t.Errorf("servers %v: warning = %s, want it to name the server %v and \"ssh-ca fleet\"", names, got, probed)
 		}
 
 		f.passed.Store(int64(15 * time.Second))
 		failing := f.proxy.FailingUpstreams()
 		if len(failing) != 1 || !strings.HasPrefix(failing[0].Err.Error(), health.LoginFailure) ||
 			health.UpstreamCode(failing[0].Err) != diag.WarnUpstreamLogin {
-			t.Errorf("%v: failing upstreams: %v", names, failing)
+			t.Errorf("servers %v: failing upstreams = %v, want one login failure", names, failing)
 		}
 
 		f.login(t, "web-1", "deploy works")
 		if got := f.warnings(); got != "" {
-			t.Errorf("%v: after a successful login: %s", names, got)
+			t.Errorf("servers %v: warning after a successful login = %s, want none", names, got)
 		}
 	}
 }
@@ -162,7 +162,7 @@ func TestFleetWarnsAfterItsServersWereReplaced(t *testing.T) {
 	f.setServers("web-2")
 	f.login(t, "web-2", "deploy is refused")
 
-	f.eventually("a warning", func() bool { return strings.Contains(f.warnings(), "server web-2") })
+	f.eventually("the proxy warns about the server web-2", func() bool { return strings.Contains(f.warnings(), "server web-2") })
 }
 
 func TestOneRefusingServerOfAFleetIsNoWarning(t *testing.T) {
@@ -175,7 +175,7 @@ func TestOneRefusingServerOfAFleetIsNoWarning(t *testing.T) {
 	f.login(t, "web-2", "deploy is refused")
 
 	if host := f.awaitProbe(); host != "web-1.ssh.example.com" || f.warnings() != "" {
-		t.Errorf("the probe went to %s; warnings: %q", host, f.warnings())
+		t.Errorf("the probe went to %s with warnings %q, want web-1.ssh.example.com and no warning", host, f.warnings())
 	}
 }
 
@@ -187,7 +187,7 @@ func TestFleetProbeAvoidsMistypedServers(t *testing.T) {
 	f.login(t, "web-2", "deploy is refused")
 
 	if host := f.awaitProbe(); host != "web-2.ssh.example.com" {
-		t.Errorf("the probe went to %s", host)
+		t.Errorf("the probe went to %s, want web-2.ssh.example.com", host)
 	}
 }
 
@@ -200,16 +200,17 @@ func TestPersonalAccountsWarnOnlyForSeveralUsers(t *testing.T) {
 		f.login(t, server, "bob is refused")
 	}
 	if got := f.warnings(); got != "" {
-		t.Errorf("one user has raised %q", got)
+		t.Errorf("warning after one user's failed logins = %q, want none", got)
 	}
 
 	f.login(t, "web-1", "ana is refused")
 	if got := f.warnings(); !strings.Contains(got, "personal accounts of several users") {
-		t.Errorf("after two users: %q", got)
+		t.Errorf("warning after two users' failed logins = %q, want it to mention the personal accounts of several users",
+			got)
 	}
 
 	f.passed.Store(int64(time.Hour))
 	if got := f.warnings(); got != "" {
-		t.Errorf("an hour later: %q", got)
+		t.Errorf("warning an hour later = %q, want none", got)
 	}
 }

@@ -58,7 +58,7 @@ func TestOnlyNamedSitesShowAnApplicationInAFrame(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if res := mesh.asBrowser(tc.method, "billing.example.com", tc.headers, mesh.ana()); res.StatusCode != tc.want {
-				t.Errorf("%d %s, want %d", res.StatusCode, res.code(), tc.want)
+				t.Errorf("response = %d %s, want status %d", res.StatusCode, res.code(), tc.want)
 			}
 		})
 	}
@@ -77,7 +77,8 @@ func TestInAFrameTheUserIsAskedToSignInOutsideOfIt(t *testing.T) {
 		if res.code() != want.code || !strings.HasSuffix(policy, "; frame-ancestors "+want.ancestors) ||
 			res.Header.Get("X-Frame-Options") != "" || !strings.Contains(res.body, want.text) ||
 			!strings.Contains(res.body, `href="/.iapmesh/sign_in?rd=%2Fx%3Fy" target="_blank"`) {
-			t.Errorf("%s: %s, policy %s: %s", host, res.code(), policy, res.body)
+			t.Errorf("%s: got code %s with CSP %s, want %+v, no X-Frame-Options and a sign-in link to a new tab; page: %s",
+				host, res.code(), policy, want, res.body)
 		}
 	}
 }
@@ -90,7 +91,7 @@ func TestARenewedCookieWorksInFrames(t *testing.T) {
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookies[0])
 	r.AddCookie(cookies[1])
 	if set := mesh.do(r).Header.Get("Set-Cookie"); !strings.Contains(set, "; Secure; SameSite=None") {
-		t.Errorf("Set-Cookie %q", set)
+		t.Errorf("Set-Cookie = %q, want Secure and SameSite=None", set)
 	}
 }
 
@@ -99,6 +100,6 @@ func TestABrowserStaysAtItsInstanceInFrames(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: strings.Replace(frameYAML, "frame_origins", "affinity: true\nframe_origins", 1)})
 	if set := mesh.get("billing.example.com", "/", mesh.ana()).Cookies(); len(set) != 1 ||
 		set[0].SameSite != http.SameSiteNoneMode {
-		t.Errorf("cookies %v", set)
+		t.Errorf("cookies = %v, want one affinity cookie with SameSite=None", set)
 	}
 }

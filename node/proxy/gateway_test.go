@@ -122,7 +122,7 @@ func TestAGatewayDecidesAgainWithTheAccount(t *testing.T) {
 
 		records := mesh.kind(audit.KindDecision, 0) // 0 returns the current records without waiting
 		if len(records) != 2*(i+1) {
-			t.Fatalf("%.20q: %d decisions", tc.account, len(records))
+			t.Fatalf("account %.20q: %d decision records so far, want two per connection", tc.account, len(records))
 		}
 
 		first, second := records[2*i], records[2*i+1]
@@ -131,12 +131,14 @@ func TestAGatewayDecidesAgainWithTheAccount(t *testing.T) {
 			second.Actor.Email != "ana@example.com" || second.Host != first.Host || len(account) > 200 ||
 			len(tc.account) < 100 && account != tc.account || !strings.Contains(second.Reason, tc.reason) ||
 			(second.Decision == audit.Allow) != (tc.reason == "") {
-			t.Errorf("%.20q: %+v\nthen %+v", tc.account, first, second)
+			t.Errorf("account %.20q: decision records =\n%+v\n%+v\nwant an allow without an account, then a decision for the account with the reason %q (an allow if that is empty)",
+				tc.account, first, second, tc.reason)
 		}
 
 		if tc.reason != "" && (end != "end" || !strings.HasPrefix(got, "iapmesh: You may not use this account.") ||
 			!strings.HasSuffix(got, "(request "+first.RequestID+")")) {
-			t.Errorf("%.20q: the user reads %q, then %q", tc.account, got, end)
+			t.Errorf("account %.20q: the client read %q and then %q, want the refusal with the request ID and then \"end\"",
+				tc.account, got, end)
 		}
 	}
 }
@@ -192,11 +194,12 @@ func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
 
 			tc.end(mesh, sid)
 			if got, end := readTunnel(t, ws, ""); !strings.Contains(got, tc.says) || end != tc.reason {
-				t.Errorf("the user reads %q, then %q", got, end)
+				t.Errorf("the client read %q and then the reason %q, want a text with %q and the reason %q",
+					got, end, tc.says, tc.reason)
 			}
 			if tc.before != tcp {
 				if err := <-again; err != nil {
-					t.Errorf("dial after the end: %v", err)
+					t.Errorf("the gateway's Dial after access ended: got error %v, want success", err)
 				}
 			}
 		})
@@ -226,13 +229,14 @@ func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
 	got, end := readTunnel(t, ws, "")
 	if !strings.HasPrefix(got, "ana@example.com us-east 127.0.0.1 of us<nil>\niapmesh: The credentials") ||
 		!strings.HasSuffix(got, long) || end != "for the user" {
-		t.Errorf("the user reads %d bytes, %.200q, then %q", len(got), got, end)
+		t.Errorf("the client read %d bytes, %.200q, and then %q; want the us-east gateway's complete output and then \"for the user\"",
+			len(got), got, end)
 	}
 
 	_ = ws.CloseNow()
 	for _, o := range mesh.kind(audit.KindOutcome, 2) {
 		if (o.Reason == "for the record") != (o.Region == "us-east") {
-			t.Errorf("outcome %+v", o)
+			t.Errorf("outcome record = %+v, want the reason \"for the record\" only in us-east", o)
 		}
 	}
 }
@@ -253,7 +257,7 @@ func TestAGatewayEndsWhenTheUserIsLost(t *testing.T) {
 
 	_ = mesh.logIn(mesh.ana(), "never read").CloseNow()
 	if mesh.kind(audit.KindOutcome, 1); <-ended != nil {
-		t.Error("access has ended")
+		t.Error("Permit.Err is set after the client disconnected, want nil because access was not withdrawn")
 	}
 }
 
@@ -263,7 +267,8 @@ func TestAGatewayRouteIsNeverAPlainTunnel(t *testing.T) {
 	for gateways, want := range map[string]string{"": "old_client", "ssh": "old_client", "postgres": "no_gateway"} {
 		_, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, gateways)
 		if err == nil || res == nil || res.Header.Get("X-Iapmesh-Response") != want {
-			t.Errorf("%q: %v %+v, want %s", gateways, err, res, want)
+			t.Errorf("client with gateways %q: got error %v and response %+v, want a refusal with the code %s",
+				gateways, err, res, want)
 		}
 	}
 }
@@ -274,10 +279,10 @@ func TestDoctorOnlyConnectsToTheApplicationOfAGateway(t *testing.T) {
 	mesh := newGatewayMesh(t, nil)
 	targets := mesh.proxy.Targets()
 	if len(targets) != 1 {
-		t.Fatalf("%d targets", len(targets))
+		t.Fatalf("doctor has %d targets, want 1", len(targets))
 	}
 
 	if status, err := targets[0].Try(t.Context()); status != 0 || err != nil {
-		t.Errorf("%d, %v", status, err)
+		t.Errorf("Try = %d, %v, want 0 and no error", status, err)
 	}
 }

@@ -49,10 +49,12 @@ func TestAStickyUserStaysAfterADepartureAndGetsANewCookie(t *testing.T) {
 	for range 10 {
 		res := mesh.get("chat.example.com", "/", first.Cookies()[0])
 		if res.body != first.body || len(res.Cookies()) != 1 {
-			t.Fatalf("instance %s, not %s; cookies %v", res.body, first.body, res.Cookies())
+			t.Fatalf("with the old cookie: got instance %s, want %s; cookies = %v, want one new cookie",
+				res.body, first.body, res.Cookies())
 		}
 		if res = mesh.get("chat.example.com", "/", res.Cookies()[0]); res.body != first.body || len(res.Cookies()) != 0 {
-			t.Fatalf("with the new cookie: instance %s, not %s; cookies %v", res.body, first.body, res.Cookies())
+			t.Fatalf("with the new cookie: got instance %s, want %s; cookies = %v, want none",
+				res.body, first.body, res.Cookies())
 		}
 	}
 }
@@ -71,6 +73,7 @@ func TestAnMCPSessionOutlivesADeparture(t *testing.T) {
 	mesh.proxyLeft()
 	res := mesh.do(mesh.callMCP(ana, rpc("ping", "{}"), "Mcp-Session-Id: "+id))
 	if res.Header.Get("X-Mcp-Session-Id") != "1" || res.Header.Get("Mcp-Session-Id") != id {
-		t.Errorf("%s, %v", res.Status, res.Header)
+		t.Errorf("ping after the rotation = %s with headers %v, want the same MCP session at the server and the client",
+			res.Status, res.Header)
 	}
 }

@@ -47,20 +47,21 @@ func TestWhoseGroupsAreNotKnownIsRefusedWhereGroupsCount(t *testing.T) {
 		if res := mesh.do(r); res.StatusCode != http.StatusForbidden ||
 			!strings.Contains(res.body, "too many groups") || strings.Contains(res.body, "few minutes") ||
 			!strings.Contains(res.body, "did not send an email address") {
-			t.Errorf("%s: %d %s", host, res.StatusCode, res.body)
+			t.Errorf("%s: response = %d %s, want a 403 page that mentions too many groups and the missing email, and does not suggest waiting",
+				host, res.StatusCode, res.body)
 		}
 	}
 
 	for _, d := range mesh.kind("decision", 2) {
 		if d.Decision != "deny" || d.Detail["groups_cause"] != identity.GroupsTooMany ||
 			!strings.Contains(d.Reason, "groups of this user are not known") {
-			t.Errorf("recorded %+v", d)
+			t.Errorf("decision record = %+v, want a deny because the groups are unknown, with the cause GroupsTooMany", d)
 		}
 	}
 
 	saw := mesh.get("news.example.com", "/", cookie).echo(t)
 	if saw.Headers.Get("X-Iapmesh-Jwt-Assertion") == "" {
-		t.Error("where groups do not count, the user is not served")
+		t.Error("the application of a route without group rules got no assertion, want the user served")
 	}
 
 	var said struct {
@@ -68,7 +69,7 @@ func TestWhoseGroupsAreNotKnownIsRefusedWhereGroupsCount(t *testing.T) {
 	}
 	if res := mesh.get("news.example.com", "/.iapmesh/user", cookie); json.Unmarshal([]byte(res.body),
 		&said) != nil || !said.Incomplete {
-		t.Errorf("the caller is told %s", res.body)
+		t.Errorf("/.iapmesh/user = %s, want groups_incomplete: true", res.body)
 	}
 }
 
@@ -84,11 +85,11 @@ func TestGroupsThatNoRuleNamesAreNoReason(t *testing.T) {
 	cookie := &http.Cookie{Name: session.CookieName, Value: token}
 
 	if res := mesh.get("files.example.com", "/", cookie); res.StatusCode != http.StatusOK {
-		t.Errorf("refused for a group of another provider: %s", res.body)
+		t.Errorf("a deny rule for another provider's group refused the user, want 200: %s", res.body)
 	}
 	if res := mesh.get("news.example.com", "/", cookie); res.StatusCode != http.StatusForbidden ||
 		strings.Contains(res.body, "groups") {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("response for a denied user = %d %s, want a 403 that does not mention groups", res.StatusCode, res.body)
 	}
 }
 
@@ -144,19 +145,20 @@ allow: [{groups: [` + groups[5] + `]}]
 			payload := strings.Split(saw.Get("X-Iapmesh-Jwt-Assertion"), ".")[1]
 			if data, err := base64.RawURLEncoding.DecodeString(payload); err != nil ||
 				json.Unmarshal(data, &claims) != nil {
-				t.Fatalf("assertion %q", payload)
+				t.Fatalf("cannot decode the assertion's payload %q", payload)
 			}
 
 			if !slices.Equal(claims.Groups, tc.want) || claims.Incomplete != tc.incomplete {
-				t.Errorf("the assertion names %q, incomplete %t", claims.Groups, claims.Incomplete)
+				t.Errorf("the assertion has groups %q with incomplete = %t, want %q and %v",
+					claims.Groups, claims.Incomplete, tc.want, tc.incomplete)
 			}
 			if got := saw.Get("X-Forwarded-Groups"); got != strings.Join(tc.want, ",") {
-				t.Errorf("the header names %q", got)
+				t.Errorf("X-Forwarded-Groups = %q, want the groups %q", got, tc.want)
 			}
 
 			var head bytes.Buffer
 			if err := saw.Write(&head); err != nil || head.Len() < 8<<10 != tc.fits {
-				t.Errorf("all headers have %d bytes", head.Len())
+				t.Errorf("the request headers total %d bytes, want under 8 KiB = %v", head.Len(), tc.fits)
 			}
 		})
 	}

@@ -138,7 +138,8 @@ allow: [{anyone: true}]
 
 		got := res.Header.Get("Grpc-Status") + res.Trailer.Get("Grpc-Status")
 		if res.StatusCode != tc.status || got != tc.grpcStatus {
-			t.Errorf("%+v: got %d with the gRPC status %q", tc, res.StatusCode, got)
+			t.Errorf("case %+v: got HTTP status %d and gRPC status %q, want the case's status and grpcStatus",
+				tc, res.StatusCode, got)
 		}
 	}
 }
@@ -190,7 +191,7 @@ allow: [{groups: [okta/finance]}]
 
 			tc.end(mesh, sid, routes, stop)
 			if _, err := both.Recv(); grpcstatus.Code(err) != tc.want {
-				t.Errorf("%v, want %s", err, tc.want)
+				t.Errorf("the stream ended with error %v, want the code %s", err, tc.want)
 			}
 		})
 	}
@@ -216,7 +217,7 @@ allow: [{anyone: true}]
 `, app.URL, strings.ReplaceAll(ca, "\n", `\n`))})
 
 	if res := mesh.get("secure.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
-		t.Errorf("without the secret: %d %s", res.StatusCode, res.body)
+		t.Errorf("response without the certificate's secret = %d %s, want 502", res.StatusCode, res.body)
 	}
 
 	pair := writePair(t, t.TempDir(), "ours", "proxy.example.com")
@@ -231,10 +232,11 @@ allow: [{anyone: true}]
 
 	mesh.storeSecrets("ours", map[string]string{"assert/eu-west/_": string(certificate) + string(key)})
 	if res := mesh.get("secure.example.com", "/", nil); res.body != "[proxy.example.com]" {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("response with the secret = %d %s, want the application to see the certificate for proxy.example.com",
+			res.StatusCode, res.body)
 	}
 
 	if o := mesh.kind("outcome", 1)[0]; !strings.Contains(o.Reason, "there is no secret") {
-		t.Errorf("recorded: %q", o.Reason)
+		t.Errorf("the first outcome's reason = %q, want it to contain \"there is no secret\"", o.Reason)
 	}
 }

@@ -47,7 +47,8 @@ func TestNobodyUsesAConnectionThatIsSignedIn(t *testing.T) {
 	usual := over("Basic YTpi")
 	for _, scheme := range []string{"NTLM", "negotiate"} {
 		if signedIn, next := over(scheme+" TlRMTVNTUAAB"), over("Basic YTpi"); signedIn != usual || next == signedIn {
-			t.Errorf("%s: connection %s, then %s", scheme, signedIn, next)
+			t.Errorf("%s: the request used connection %s and the next one %s, want the pooled connection and then a different one",
+				scheme, signedIn, next)
 		} else {
 			usual = next
 		}
@@ -75,20 +76,21 @@ func TestARouteSetsHeadersOfRequests(t *testing.T) {
 	got := send("logs.example.com")
 	for _, want := range []string{"X-Scope-Orgid: finance\r\n", "Authorization: Bearer one\r\n", "X-Mine: kept\r\n"} {
 		if !strings.Contains(got, want) {
-			t.Errorf("%q is missing", want)
+			t.Errorf("the application did not receive the header line %q", want)
 		}
 	}
 	if strings.Contains(got, "evil") {
-		t.Errorf("the application saw %s", got)
+		t.Errorf("the application received the client's own values, want them removed in every spelling and in trailers, or a client could read another organization's logs: %s",
+			got)
 	}
 
 	mesh.storeSecret("logs-key", "Bearer two")
 	if got := send("logs.example.com"); !strings.Contains(got, "Authorization: Bearer two\r\n") {
-		t.Errorf("after the secret was changed: %s", got)
+		t.Errorf("headers after the secret changed = %s, want Authorization: Bearer two", got)
 	}
 
 	if got := send("open.example.com"); strings.Count(got, "evil") != 5 {
-		t.Errorf("at another route: %s", got)
+		t.Errorf("headers at another route = %s, want all 5 of the client's values unchanged", got)
 	}
 }
 
@@ -101,7 +103,8 @@ func TestNoRequestIsForwardedWithoutItsSecret(t *testing.T) {
 		}
 		res := mesh.get("logs.example.com", "/", nil)
 		if res.StatusCode != http.StatusServiceUnavailable || res.code() != "no_secret" || strings.Contains(res.body, "logs-key") {
-			t.Errorf("%q: %d %s", value, res.StatusCode, res.body)
+			t.Errorf("with the secret %q: response = %d %s, want 503 \"no_secret\" without the secret's name",
+				value, res.StatusCode, res.body)
 		}
 	}
 }
@@ -116,7 +119,7 @@ func TestARouteSetsHeadersOfAnswers(t *testing.T) {
 
 	h := mesh.get("logs.example.com", "/", nil).Header
 	if _, found := h["X-None"]; found || h["Server"] != nil || !slices.Equal(h["X-Frame-Options"], []string{"DENY"}) {
-		t.Errorf("%v", h)
+		t.Errorf("response headers = %v, want X-Frame-Options: DENY, and no Server or X-None", h)
 	}
 }
 
@@ -132,7 +135,7 @@ func TestBrowsersRememberHTTPSByASetting(t *testing.T) {
 	}
 
 	if got := says("open.example.com", "/"); got != "" {
-		t.Errorf("without the setting: %s", got)
+		t.Errorf("Strict-Transport-Security without the hsts setting = %s, want none", got)
 	}
 
 	mesh.apply(strings.Replace(settingsYAML, "name: mesh", "name: mesh\nhsts: 8760h", 1) + routesYAML)
@@ -141,7 +144,7 @@ func TestBrowsersRememberHTTPSByASetting(t *testing.T) {
 		{"billing.example.com", "/", "max-age=31536000"}, {"auth.example.com", "/", "max-age=31536000"},
 	} {
 		if got := says(tc.host, tc.path); got != tc.want {
-			t.Errorf("%s%s: %q, want %q", tc.host, tc.path, got, tc.want)
+			t.Errorf("Strict-Transport-Security of %s%s = %q, want %q", tc.host, tc.path, got, tc.want)
 		}
 	}
 }

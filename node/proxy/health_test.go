@@ -42,10 +42,10 @@ func TestHealthChecksLookLikeRequests(t *testing.T) {
 		select {
 		case got := <-asked[name]:
 			if want := strings.Replace(tc.want, "APP", mesh.app.Listener.Addr().String(), 1); got != want {
-				t.Errorf("%s: the check had %q, want %q", name, got, want)
+				t.Errorf("route %s: the health check's host and headers = %q, want %q", name, got, want)
 			}
 		case <-time.After(patience):
-			t.Fatalf("%s: there was no check", name)
+			t.Fatalf("timed out waiting until the route %s has been health-checked", name)
 		}
 	}
 

@@ -26,10 +26,10 @@ func TestASessionOfAnotherHostIsNone(t *testing.T) {
 		"x.apps.example.com": http.StatusUnauthorized, "api.example.com": http.StatusUnauthorized,
 	} {
 		if res := mesh.get(host, "/", cookie); res.StatusCode != want {
-			t.Errorf("%s: %d, want %d", host, res.StatusCode, want)
+			t.Errorf("GET / at %s: status = %d, want %d", host, res.StatusCode, want)
 		}
 		if res := mesh.get(host, "/.iapmesh/user", cookie); res.StatusCode != want {
-			t.Errorf("%s says who is there: %d, want %d", host, res.StatusCode, want)
+			t.Errorf("GET /.iapmesh/user at %s: status = %d, want %d", host, res.StatusCode, want)
 		}
 	}
 }

@@ -37,7 +37,7 @@ func TestTruncatedHTTP10ResponseResetsItsConnection(t *testing.T) {
 		proceed <- struct{}{}
 
 		if n, err := io.Copy(io.Discard, res.Body); !errors.Is(err, want) || err == nil && n != size {
-			t.Errorf("%s: %d bytes and error %v, want %v", path, n, err, want)
+			t.Errorf("%s: read %d bytes with error %v, want error %v (and the whole body if that is nil)", path, n, err, want)
 		}
 	}
 }

@@ -82,12 +82,13 @@ func TestImpersonationBehindAnIngress(t *testing.T) {
 	for _, form := range []map[string]string{byURL("GET", "kube.example.com", "/"),
 		byParts("GET", "kube.example.com", "/")} {
 		if res := mesh.ask(form, ana, nil); res.StatusCode != http.StatusOK || res.Header.Get("Impersonate-User") == "" {
-			t.Errorf("without such a header: %d %v", res.StatusCode, res.Header)
+			t.Errorf("forward auth without a client Impersonate-* header = %d %v, want 200 with Impersonate-User",
+				res.StatusCode, res.Header)
 		}
 		for _, name := range clientImpersonation {
 			for who, want := range map[*http.Cookie]int{ana: http.StatusForbidden, nil: http.StatusUnauthorized} {
 				if res := mesh.ask(form, who, map[string]string{name: "x"}); res.StatusCode != want {
-					t.Errorf("forward auth with %s: %d, want %d", name, res.StatusCode, want)
+					t.Errorf("forward auth with the client header %s: status = %d, want %d", name, res.StatusCode, want)
 				}
 			}
 		}
@@ -98,7 +99,7 @@ func TestImpersonationBehindAnIngress(t *testing.T) {
 		answer := mesh.envoyAsks("GET", "kube.example.com", "/", true, name+": x",
 			"cookie: __Host-iapmesh_session="+ana.Value)
 		if !slices.Contains(answer.GetOkResponse().GetHeadersToRemove(), name) {
-			t.Errorf("Envoy is not told to remove %s: %v", name, answer)
+			t.Errorf("want %s among the headers that Envoy must remove, got %v", name, answer)
 		}
 	}
 }
@@ -117,7 +118,8 @@ func TestImpersonationOverAnotherRegion(t *testing.T) {
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 	r.Header.Set("Impersonate-Group", "system:masters")
 	if res := mesh.do(r); res.StatusCode != http.StatusOK || strings.Contains(res.body, "system:masters") {
-		t.Errorf("%d\n%s", res.StatusCode, res.body)
+		t.Errorf("response = %d, want 200 without the client's Impersonate-Group; the application received:\n%s",
+			res.StatusCode, res.body)
 	}
 }
 
@@ -161,12 +163,12 @@ func TestEmptyImpersonatedUserIsRefused(t *testing.T) {
 				mesh.refused.mu.Unlock()
 			}
 			if res.StatusCode != tc.status || !strings.Contains(said, tc.says) {
-				t.Errorf("%d, want %d and %q in\n%s", res.StatusCode, tc.status, tc.says, said)
+				t.Errorf("status = %d, want %d and the text %q in:\n%s", res.StatusCode, tc.status, tc.says, said)
 			}
 
 			asked := mesh.ask(byURL("GET", "kube.example.com", "/"), cookie, nil)
 			if asked.StatusCode != tc.status && tc.line != impersonating["secret"] { // forward auth does not return secret headers
-				t.Errorf("forward auth: %d, want %d", asked.StatusCode, tc.status)
+				t.Errorf("forward auth: status = %d, want %d", asked.StatusCode, tc.status)
 			}
 		})
 	}

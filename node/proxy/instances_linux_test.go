@@ -187,7 +187,7 @@ allow: [{anyone: true}]
 				body, err := io.ReadAll(res.Body)
 				res.Body.Close()
 				if err != nil || res.StatusCode != http.StatusOK {
-					t.Errorf("%d %s %v", res.StatusCode, body, err)
+					t.Errorf("response = %d %s (read error %v), want 200", res.StatusCode, body, err)
 					failed.Store(true)
 					return
 				}
@@ -227,7 +227,7 @@ allow: [{anyone: true}]
 
 		mu.Lock()
 		defer mu.Unlock()
-		t.Logf("%s: %v after %v", what, answers, time.Since(began).Round(time.Millisecond))
+		t.Logf("step %q: responses per instance = %v after %v", what, answers, time.Since(began).Round(time.Millisecond))
 		if failed.Load() {
 			t.FailNow()
 		}

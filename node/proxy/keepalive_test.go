@@ -25,13 +25,13 @@ func TestARevocationDoesNotBreakTheNextRequestOfItsConnection(t *testing.T) {
 	for range 5 {
 		cookie, sid := mesh.signInAs("okta/finance")
 		if res := mesh.get("billing.example.com", "/?session="+sid, cookie); res.code() != "session_ended" {
-			t.Fatalf("%d %s", res.StatusCode, res.body)
+			t.Fatalf("response to the revoked request = %d %s, want the code \"session_ended\"", res.StatusCode, res.body)
 		}
 
 		next := mesh.request(http.MethodPost, "open.example.com", "/", nil)
 		next.Body, next.ContentLength = io.NopCloser(strings.NewReader("a")), 1
 		if res := mesh.do(next); res.StatusCode != http.StatusOK {
-			t.Fatalf("the next request: %d %s", res.StatusCode, res.body)
+			t.Fatalf("next request on the connection = %d %s, want 200", res.StatusCode, res.body)
 		}
 	}
 }
@@ -48,7 +48,7 @@ func TestARefusedMCPCallDoesNotBreakTheNextRequestOfItsConnection(t *testing.T) 
 		for _, want := range []int{http.StatusServiceUnavailable, http.StatusOK} {
 			known.Store(want == http.StatusOK)
 			if res := mesh.do(mesh.callMCP(sre, rpc("tools/list", "{}"))); res.StatusCode != want {
-				t.Fatalf("%d %s, want %d", res.StatusCode, res.body, want)
+				t.Fatalf("tools/list response = %d %s, want status %d", res.StatusCode, res.body, want)
 			}
 		}
 	}

@@ -79,7 +79,7 @@ func TestKillFindsTheProxyAndTheServer(t *testing.T) {
 			t.Fatal(err)
 		}
 		if data, _ := readTunnel(t, ws, mysqlOK); !strings.Contains(data, mysqlOK) {
-			t.Fatalf("the user got %q", data)
+			t.Fatalf("the client received %q, want an OK packet", data)
 		}
 	}
 
@@ -87,6 +87,6 @@ func TestKillFindsTheProxyAndTheServer(t *testing.T) {
 	all := <-got
 	runs("KILL QUERY 7")
 	if all += ", " + <-got; all != "1: SLEEP, 1: KILL QUERY 7" {
-		t.Errorf("the servers got %q", all)
+		t.Errorf("the servers received %q, want SLEEP and then KILL QUERY 7, both at server 1", all)
 	}
 }

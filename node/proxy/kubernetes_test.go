@@ -75,7 +75,7 @@ func TestKubernetesSeesTheUser(t *testing.T) {
 	res := mesh.do(r)
 	var got []http.Header
 	if err := json.Unmarshal([]byte(res.body), &got); err != nil {
-		t.Fatal(res.body, err)
+		t.Fatalf("cannot decode the response %s: %v", res.body, err)
 	}
 
 	for name, want := range (http.Header{
@@ -85,24 +85,28 @@ func TestKubernetesSeesTheUser(t *testing.T) {
 		"Impersonate-Extra-Request-Id": {res.Header.Get("X-Request-Id")},
 	}) {
 		if diff := cmp.Diff(want, got[0][name]); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("header %s at the cluster (-want +got):\n%s", name, diff)
 		}
 	}
 	if strings.Contains(res.body, "renewal-secret") || strings.Contains(res.body, "system:masters") {
-		t.Errorf("the cluster got %s", res.body)
+		t.Errorf("the cluster received %s, want neither the renewal secret nor the client's Impersonate-Group trailer",
+			res.body)
 	}
 
 	mesh.apply(settingsYAML + clusterYAML)
 	if body := mesh.do(mesh.kubectl(podsPath, "okta/eng", "okta/staff")).body; !strings.Contains(body,
 		`"Impersonate-Group":["iapmesh:okta/eng"]`) {
-		t.Errorf("want only the groups that policies name: %s", body)
+		t.Errorf("the cluster received %s, want Impersonate-Group to list only the groups that policies name", body)
 	}
 }
 
 func TestKubernetesRefusals(t *testing.T) {
 	t.Parallel()
 	mesh := newClusterMesh(t, options{asking: "127.0.0.0/8",
-		app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { t.Errorf("the cluster got %s", r.URL) })})
+		app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			t.Errorf("the cluster received a request for %s, want it refused by the proxy",
+				r.URL)
+		})})
 
 	with := func(r *http.Request, header ...string) *http.Request {
 		for i := 0; i < len(header); i += 2 {
@@ -122,7 +126,8 @@ func TestKubernetesRefusals(t *testing.T) {
 		if err := json.Unmarshal([]byte(res.body), &s); err != nil || s.Kind != "Status" || s.Code != status ||
 			res.StatusCode != status || !strings.Contains(s.Message, why) ||
 			!strings.HasSuffix(s.Message, ". Request "+res.Header.Get("X-Request-Id")) {
-			t.Errorf("%s: %d %s", name, res.StatusCode, res.body)
+			t.Errorf("%s: response = %d %s, want a Status object with code %v, a message with %q, and the request ID",
+				name, res.StatusCode, res.body, status, why)
 		}
 	}
 
@@ -149,7 +154,7 @@ func TestKubernetesRefusals(t *testing.T) {
 
 	header := map[string]string{"Authorization": "Bearer " + sre.Value}
 	if res := mesh.ask(byURL("GET", clusterHost, podsPath), nil, header); res.code() != "not_found" {
-		t.Errorf("an ingress gets %d %s", res.StatusCode, res.code())
+		t.Errorf("forward auth for a Kubernetes route = %d %s, want the code \"not_found\"", res.StatusCode, res.code())
 	}
 }
 
@@ -166,7 +171,7 @@ func TestKubernetesEndsEarlierRequests(t *testing.T) {
 	for {
 		if _, _, err := c.Read(t.Context()); err != nil {
 			if websocket.CloseStatus(err) != websocket.StatusPolicyViolation {
-				t.Error(err)
+				t.Errorf("the WebSocket ended with %v, want the close status PolicyViolation", err)
 			}
 			return
 		}
@@ -199,7 +204,7 @@ func TestKubernetesRecordsTheCommand(t *testing.T) {
 	for _, r := range mesh.kind(audit.KindDecision, 2) {
 		if r.Method != http.MethodPost || r.Detail["command"] != `sh -c "rm \"a b\"\n" "" "\xff"` ||
 			r.Detail["container"] != "shop" {
-			t.Errorf("%+v", r)
+			t.Errorf("decision record = %+v, want method POST, the quoted command and the container shop", r)
 		}
 	}
 }
@@ -211,7 +216,7 @@ func TestKubernetesRecordsOutput(t *testing.T) {
 
 	if _, res, _ := mesh.exec("command=id", "base64.channel.k8s.io"); res == nil ||
 		res.StatusCode != http.StatusBadRequest {
-		t.Errorf("a protocol that cannot be recorded: %v", res)
+		t.Errorf("exec with a subprotocol that cannot be recorded: response = %v, want 400", res)
 	}
 
 	c, _, err := mesh.exec("command=id", "base64.channel.k8s.io", "v5.channel.k8s.io")
@@ -229,7 +234,7 @@ func TestKubernetesRecordsOutput(t *testing.T) {
 		}
 	}
 	if output != "out error" { // only the node that connects to the cluster records it
-		t.Errorf("recorded %q", output)
+		t.Errorf("recorded output = %q, want \"out error\"", output)
 	}
 }
 
@@ -257,7 +262,7 @@ func BenchmarkKubernetesList(b *testing.B) {
 				}
 				defer res.Body.Close()
 				if n, err := io.Copy(io.Discard, res.Body); err != nil || n != int64(pods*len(pod)) {
-					b.Fatalf("%d: %d bytes, %v", res.StatusCode, n, err)
+					b.Fatalf("list response: status %d with %d bytes (read error %v), want the whole list", res.StatusCode, n, err)
 				}
 			}
 

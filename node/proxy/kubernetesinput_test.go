@@ -44,7 +44,7 @@ func TestKubernetesRecordsInputOnRequestAndWithoutATerminal(t *testing.T) {
 			}
 		}
 		if got != tc.want {
-			t.Errorf("%+v: recorded %q", tc, got)
+			t.Errorf("case %+v: recorded content = %q, want %q", tc, got, tc.want)
 		}
 	}
 }

@@ -28,7 +28,8 @@ func newTokenMesh(t *testing.T, ca []byte) tokenMesh {
 	t.Helper()
 	cluster := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get("Impersonate-User") == "" && r.Header.Get("Authorization") != "" {
-			t.Errorf("%s acts as the service account", r.URL)
+			t.Errorf("the request for %s carries the token without Impersonate-User, so it would act as the service account",
+				r.URL)
 		}
 		_, _ = io.WriteString(w, r.Header.Get("Authorization"))
 	}))
@@ -70,7 +71,8 @@ func (mesh tokenMesh) sends(want string) {
 	mesh.t.Helper()
 	res := mesh.do(mesh.kubectl(podsPath, "okta/sre"))
 	if want == "" && res.StatusCode < http.StatusInternalServerError || want != "" && res.body != want {
-		mesh.t.Errorf("%d %s, want %q", res.StatusCode, res.body, want)
+		mesh.t.Errorf("response = %d %s, want the cluster to receive %q (a 5xx status if that is empty)",
+			res.StatusCode, res.body, want)
 	}
 }
 
@@ -94,7 +96,7 @@ func TestKubernetesTokenOfTheProxyGoesNowhereElse(t *testing.T) {
 	mesh := newTokenMesh(t, nil)
 	// This server has the same certificate as the cluster.
 	other := httptest.NewTLSServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		t.Errorf("another server got %s %v", r.URL, r.Header)
+		t.Errorf("another server received a request for %s with headers %v, want none", r.URL, r.Header)
 	}))
 	defer other.Close()
 
@@ -128,7 +130,7 @@ func TestKubernetesTokenOfTheProxyNeedsItsCA(t *testing.T) {
 
 	writeText(t, mesh.token.CAFile, "") // an empty CA file must not fall back to the system's CAs
 	if _, err := proxy.New(mesh.cfg); err == nil || !strings.Contains(err.Error(), "no certificate") {
-		t.Errorf("a proxy starts without a CA: %v", err)
+		t.Errorf("New with an empty CA file: got error %v, want \"no certificate\"", err)
 	}
 }
 

@@ -94,7 +94,7 @@ func TestKubernetesUpgrades(t *testing.T) {
 		{socket, "/logs?watch=1", reader, refused},
 	} {
 		if res := mesh.upgrade(tc.protocol, tc.target, tc.group); res.StatusCode != tc.want {
-			t.Errorf("%+v: got %d", tc, res.StatusCode)
+			t.Errorf("upgrade %+v: status = %d, want %v", tc, res.StatusCode, tc.want)
 		}
 	}
 }
@@ -104,25 +104,25 @@ func TestKubernetesSPDYEndsWithTheAccess(t *testing.T) {
 	mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching)})
 	c, ok := mesh.upgrade("SPDY/3.1", podsPath+"/web/exec?command=id", "okta/sre").Body.(io.ReadWriter)
 	if !ok {
-		t.Fatal("the protocol was not switched")
+		t.Fatal("the response body is not writable, want an upgraded connection")
 	}
 
 	const sent = "\x82\x01\n" // looks like a complete WebSocket frame, after which a WebSocket would get a Close frame
 	_, _ = io.WriteString(c, sent)
 	from := bufio.NewReader(c)
 	if got, err := from.ReadString('\n'); got != sent {
-		t.Fatalf("%q, %v", got, err)
+		t.Fatalf("echo = %q (error %v), want the bytes that were sent", got, err)
 	}
 
 	for _, r := range mesh.kind(audit.KindDecision, 2) {
 		if r.Detail["command"] != "id" {
-			t.Errorf("%+v", r)
+			t.Errorf("decision record = %+v, want the command \"id\"", r)
 		}
 	}
 
 	mesh.apply(settingsYAML + strings.Replace(clusterYAML, "okta/sre", "okta/others", 1))
 	if rest, _ := io.ReadAll(from); len(rest) > 0 {
-		t.Errorf("the mesh wrote %q into SPDY", rest)
+		t.Errorf("the proxy wrote %q into the SPDY stream, want it closed without further data", rest)
 	}
 }
 
@@ -135,15 +135,15 @@ func TestKubernetesRefusesSPDYThatItShouldRecord(t *testing.T) {
 	} {
 		res := mesh.upgrade("SPDY/3.1", podsPath+target, "okta/sre")
 		if res.StatusCode != http.StatusBadRequest {
-			t.Fatalf("%s: %d", target, res.StatusCode)
+			t.Fatalf("SPDY upgrade of %s: status = %d, want 400", target, res.StatusCode)
 		}
 		if body, _ := io.ReadAll(res.Body); !strings.Contains(string(body), want) {
-			t.Errorf("%s: %s", target, body)
+			t.Errorf("SPDY upgrade of %s: body = %s, want it to contain %q", target, body, want)
 		}
 	}
 
 	if res := mesh.upgrade("SPDY/3.1", podsPath+"/web/portforward", "okta/sre"); res.StatusCode != 101 {
-		t.Errorf("portforward: %d", res.StatusCode)
+		t.Errorf("SPDY upgrade of portforward: status = %d, want 101", res.StatusCode)
 	}
 }
 
@@ -155,7 +155,7 @@ func TestKubernetesTakesWebSocketsOfDashboards(t *testing.T) {
 		mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching), routes: setting})
 		res := mesh.upgrade("websocket", podsPath+"?watch=1", "okta/eng", "Origin", "http://localhost:4466")
 		if res.StatusCode != want {
-			t.Errorf("%q: %d", setting, res.StatusCode)
+			t.Errorf("cross-origin WebSocket with the setting %q: status = %d, want %v", setting, res.StatusCode, want)
 		}
 	}
 }

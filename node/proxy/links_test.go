@@ -9,7 +9,7 @@ func FuzzLinksKeepAllOtherBytes(f *testing.F) {
 	same := func(at string) string { return at }
 	f.Fuzz(func(t *testing.T, line string) {
 		if refresh, links := mapRefresh(line, same), mapLinks(line, same); refresh != line || links != line {
-			t.Errorf("%q became %q and %q", line, refresh, links)
+			t.Errorf("an identity mapping changed %q to %q (Refresh) and %q (Link), want it unchanged", line, refresh, links)
 		}
 	})
 }

@@ -112,7 +112,8 @@ func TestProbesOverHTTP(t *testing.T) {
 
 					asserted := r.Header.Get("X-Iapmesh-Jwt-Assertion") != ""
 					if r.Header.Get("Authorization") != "Bearer of-the-mesh" || asserted == (c.protocol == cluster) {
-						t.Errorf("%s has the headers %v", line, r.Header)
+						t.Errorf("the probe request %s has the headers %v, want the route's credential, and an assertion only for MCP",
+							line, r.Header)
 					}
 
 					var status int
@@ -133,10 +134,10 @@ func TestProbesOverHTTP(t *testing.T) {
 			mu.Lock()
 			defer mu.Unlock()
 			if !strings.HasPrefix(result, c.want) || strings.Join(got, ", ") != c.gets {
-				t.Errorf("%s after %q, want %s after %s", result, got, c.want, c.gets)
+				t.Errorf("probe result = %s after the requests %q, want %s after %s", result, got, c.want, c.gets)
 			}
 			if warns := len(mesh.proxy.LoginWarnings()) > 0; warns != strings.HasPrefix(c.want, "failure") {
-				t.Errorf("it warns: %t", warns)
+				t.Errorf("login warning raised = %t, want one only if the probe failed", warns)
 			}
 		})
 	}
@@ -154,13 +155,15 @@ func TestEachProbeHasItsRecord(t *testing.T) {
 
 	if result := mesh.logInAsDoctor(); !strings.HasPrefix(result, "failure: secret token") ||
 		len(mesh.proxy.LoginWarnings()) > 0 {
-		t.Errorf("without the secret: %s, and %v", result, mesh.proxy.LoginWarnings())
+		t.Errorf("without the secret: probe result = %s with warnings %v, want a failure about the secret and no warning",
+			result, mesh.proxy.LoginWarnings())
 	}
 
 	mesh.storeSecret("token", "Basic b2xk")
 	mesh.auditLog.full(errors.New("it is full"))
 	if result := mesh.logInAsDoctor(); !strings.HasPrefix(result, "unproved") || got.Load() > 0 {
-		t.Errorf("without a record: %s, after %d requests", result, got.Load())
+		t.Errorf("with a full audit log: probe result = %s after %d requests, want \"unproved\" and no request",
+			result, got.Load())
 	}
 
 	mesh.auditLog.full(nil)
@@ -170,25 +173,26 @@ func TestEachProbeHasItsRecord(t *testing.T) {
 	if decision.Route != "prod" || decision.Detail["by"] != "admin/ana" || decision.Destination != mesh.app.URL ||
 		decision.Detail[audit.DetailLoginCheck] != "doctor" || writer.Implausible(&decision) != "" ||
 		outcome.RequestID != decision.RequestID || !strings.Contains(outcome.Reason, "answers 401") {
-		t.Errorf("%+v\nthen %+v", decision, outcome)
+		t.Errorf("probe records =\n%+v\n%+v\nwant a decision for doctor's check by admin/ana, and its outcome with the 401",
+			decision, outcome)
 	}
 
 	mesh.storeSecret("token", "Basic b2xk") // the same value, as when the leader re-encrypts it
 	mesh.logInAsDoctor()
 	if got.Load() != 1 {
-		t.Errorf("the password was sent %d times", got.Load())
+		t.Errorf("the rejected password was sent %d times, want 1", got.Load())
 	}
 
 	mesh.storeSecret("token", "Basic bmV3")
 	mesh.logInAsDoctor()
 	if got.Load() != 2 {
-		t.Error("a new password is not tried at once")
+		t.Error("a new password was not probed at once, want a second request")
 	}
 
 	mesh.apply(settingsYAML + loginRoute("kubernetes: {}\ntitle: Production"))
 	mesh.logInAsDoctor()
 	if got.Load() != 3 {
-		t.Error("a changed route is not tried at once")
+		t.Error("a changed route was not probed at once, want a third request")
 	}
 }
 
@@ -209,7 +213,8 @@ func TestAUserNeverGetsTheServers401(t *testing.T) {
 				res := mesh.do(mesh.callMCP(token, rpc("tools/list", "{}")))
 				if res.StatusCode != http.StatusBadGateway || res.Header.Get("Www-Authenticate") != "" ||
 					!strings.Contains(res.body, `"message":"iapmesh: The server has refused the mesh`) {
-					t.Errorf("%d %v %s", res.StatusCode, res.Header, res.body)
+					t.Errorf("response = %d %v %s, want 502 with the mesh's own message and no WWW-Authenticate",
+						res.StatusCode, res.Header, res.body)
 				}
 			})
 		}
@@ -241,7 +246,8 @@ func TestOnlyANodesOwn401ReachesTheUser(t *testing.T) {
 		mesh.server.Config.Handler = near
 
 		if res := mesh.do(clusterMesh{mesh}.kubectl(podsPath, "okta/sre")); res.StatusCode != want {
-			t.Errorf("%q: %d %s", own, res.StatusCode, res.body)
+			t.Errorf("401 from the far node with the code %q: response = %d %s, want status %v",
+				own, res.StatusCode, res.body, want)
 		}
 	}
 }
@@ -271,7 +277,7 @@ func TestEndAtAnotherNodeIsAnsweredEvenIfItsBodyIsCut(t *testing.T) {
 	res := mesh.do(clusterMesh{mesh}.kubectl(podsPath, "okta/sre"))
 
 	if res.StatusCode != http.StatusForbidden || !strings.Contains(res.body, "session") {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("response = %d %s, want a 403 that mentions the session", res.StatusCode, res.body)
 	}
 }
 
@@ -310,26 +316,26 @@ func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 			}
 
 			if res := call("/admin"); c.status == http.StatusForbidden && res.body != cannot {
-				t.Errorf("the user reads %s", res.body)
+				t.Errorf("the client received %s, want the cluster's own 403 body", res.body)
 			}
 
-			mesh.eventually("a probe", func() bool {
+			mesh.eventually("the mesh has started a login probe", func() bool {
 				return slices.ContainsFunc(mesh.kind(audit.KindDecision, 0),
 					func(r audit.Record) bool { return r.Detail[audit.DetailLoginCheck] == "mesh" })
 			})
 			if !c.warns {
 				// Doctor's check waits until the first probe has finished.
 				if result := mesh.logInAsDoctor(); result != "OK" || len(mesh.proxy.LoginWarnings()) > 0 {
-					t.Errorf("%s, and %v", result, mesh.proxy.LoginWarnings())
+					t.Errorf("doctor's result = %s with warnings %v, want OK and none", result, mesh.proxy.LoginWarnings())
 				}
 				return
 			}
 
-			mesh.eventually("a warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
+			mesh.eventually("the proxy reports one login warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
 			repaired.Store(true)
 			call("/mcp")
 			if len(mesh.proxy.LoginWarnings()) > 0 {
-				t.Error("it warns after a user was served")
+				t.Error("the login warning remains after a user's request succeeded, want it cleared")
 			}
 		})
 	}
@@ -346,6 +352,6 @@ func TestAWarningNamesEachLoginOfItsRouteThatFails(t *testing.T) {
 		failing("db", "b", "reader"), failing("tools", "c", "")})
 	if len(got) != 2 || !strings.HasSuffix(got[0].Text, "a of route db (nor as writer, at b): refused") ||
 		!strings.HasSuffix(got[1].Text, "c of route tools: refused") {
-		t.Error(got)
+		t.Errorf("warnings = %v, want one for db that lists its three logins, and one for tools", got)
 	}
 }

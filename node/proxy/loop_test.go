@@ -39,13 +39,13 @@ func TestForwardingLoopsGet508(t *testing.T) {
 			res := mesh.get("a.example.com", "/page?q=1", mesh.ana())
 
 			if res.StatusCode != http.StatusLoopDetected || res.code() != "loop_detected" || !strings.Contains(res.body, "Route a ") {
-				t.Errorf("%d %s", res.StatusCode, res.body)
+				t.Errorf("response = %d %s, want 508 \"loop_detected\" that names the route a", res.StatusCode, res.body)
 			}
 			if got := len(mesh.kind(audit.KindDecision, 1)); got > c.maxDecisions {
-				t.Errorf("%d decisions, want at most %d", got, c.maxDecisions)
+				t.Errorf("the loop produced %d decision records, want at most %d", got, c.maxDecisions)
 			}
 			if got := warningTexts(mesh.near); !strings.HasPrefix(got, "a: ") || !strings.Contains(got, "forwarding loop") {
-				t.Errorf("warnings: %q", got)
+				t.Errorf("warnings = %q, want a forwarding loop reported for the route a", got)
 			}
 		})
 	}
@@ -77,7 +77,7 @@ func TestApplicationCallsThroughTheMeshAreNoLoop(t *testing.T) {
 		"/b/a/b/": http.StatusOK, strings.Repeat("/a", 20) + "/": http.StatusOK, "/billing/": http.StatusUnauthorized,
 	} {
 		if res := mesh.get("a.example.com", path, nil); res.StatusCode != want {
-			t.Errorf("%s: %d %s", path, res.StatusCode, res.body)
+			t.Errorf("GET %s = %d %s, want status %v", path, res.StatusCode, res.body, want)
 		}
 	}
 
@@ -85,10 +85,10 @@ func TestApplicationCallsThroughTheMeshAreNoLoop(t *testing.T) {
 	forged := mesh.request(http.MethodGet, "a.example.com", "/b/", nil)
 	forged.Header.Set("X-Iapmesh-Hops", strings.Repeat("00000000,", 31))
 	if res := mesh.do(forged); res.StatusCode != http.StatusLoopDetected {
-		t.Errorf("forged: %d %s", res.StatusCode, res.body)
+		t.Errorf("response with a forged hops header = %d %s, want 508", res.StatusCode, res.body)
 	}
 	if got := warningTexts(mesh.proxy); got != "" {
-		t.Errorf("warnings: %q", got)
+		t.Errorf("warnings = %q, want none", got)
 	}
 }
 
@@ -99,7 +99,7 @@ func FuzzEarlierHops(f *testing.F) {
 		hops := proxy.EarlierHops(value)
 		all := strings.Join(hops, "")
 		if len(hops) > 32 || len(all) != 8*len(hops) || strings.Trim(all, "0123456789abcdef") != "" {
-			t.Errorf("%q", hops)
+			t.Errorf("EarlierHops = %q, want at most 32 hops of 8 hex digits each", hops)
 		}
 	})
 }

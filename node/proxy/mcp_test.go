@@ -134,7 +134,8 @@ func TestMCPDecidesForEachTool(t *testing.T) {
 		res := mesh.do(r)
 		if got := res.Header.Get("X-Body"); got != fmt.Sprint(len(search), " map[]", search) ||
 			res.Header.Get("X-Authorization") != "" {
-			t.Errorf("%s: the server got %v", res.Status, res.Header)
+			t.Errorf("allowed call returned %s with the echoed request %v, want the exact body, no trailer and no Authorization at the server",
+				res.Status, res.Header)
 		}
 
 		records := mesh.decisionsOf(res)
@@ -142,11 +143,12 @@ func TestMCPDecidesForEachTool(t *testing.T) {
 			if r.Actor.Email != "ana@example.com" || r.Detail["tool"] != "search" || r.Detail["mcp_method"] != "tools/call" ||
 				r.Detail["arguments_sha256"] != fmt.Sprintf("%x", sha256.Sum256([]byte(`{"q": "secret"}`))) ||
 				strings.Contains(fmt.Sprint(r), "secret") {
-				t.Errorf("record: %+v", r)
+				t.Errorf("decision record = %+v, want ana's call of search, with only a digest of the arguments", r)
 			}
 		}
 		if len(records) != nodes || mesh.contents() != nil {
-			t.Errorf("%d records, and the content %q", len(records), mesh.contents())
+			t.Errorf("got %d decision records and recorded content %q, want %v records (one per node) and no content",
+				len(records), mesh.contents(), nodes)
 		}
 
 		for _, c := range []struct {
@@ -166,14 +168,14 @@ func TestMCPDecidesForEachTool(t *testing.T) {
 			res := mesh.do(c.r)
 			if res.StatusCode != c.status || !strings.Contains(res.body, c.text) ||
 				!strings.Contains(res.body, res.Header.Get("X-Request-Id")) {
-				t.Errorf("%s %s, want %d with %s", res.Status, res.body, c.status, c.text)
+				t.Errorf("refusal = %s %s, want status %d with %s and the request ID", res.Status, res.body, c.status, c.text)
 			}
 			if r := mesh.decisionsOf(res); c.status != 401 && (len(r) != 1 || r[0].Decision != audit.Deny) {
-				t.Errorf("records of %s: %+v", res.body, r)
+				t.Errorf("decision records for the response %s = %+v, want exactly one deny", res.body, r)
 			}
 		}
 		if n := server.calls.Load(); n != 1 {
-			t.Errorf("the server got %d calls", n)
+			t.Errorf("the server received %d calls, want only the allowed one", n)
 		}
 	})
 }
@@ -196,7 +198,7 @@ func TestMCPRecordsArgumentsOnRequest(t *testing.T) {
 		<-server.waiting // the record must already exist when the server receives the call
 		defer mesh.revoke(sid)
 		if got := mesh.contents(); len(got) != 1 || got[0] != region+` {"q":"secret"}` {
-			t.Errorf("content: %q", got)
+			t.Errorf("recorded content = %q, want the arguments once, from the server's region", got)
 		}
 	})
 }
@@ -221,16 +223,18 @@ func TestMCPListsOnlyAllowedTools(t *testing.T) {
 			res := mesh.do(mesh.callMCP(token, rpc("tools/list", "{}"), "Accept-Encoding: gzip"))
 			if res.body != want || res.Header.Get("X-Accept-Encoding") != "identity" ||
 				res.Header.Get("Cache-Control") != "private" {
-				t.Errorf("%s: %s, %v", group, res.body, res.Header)
+				t.Errorf("group %s: tools/list = %s with headers %v, want %s, requested uncompressed and marked private",
+					group, res.body, res.Header, want)
 			}
 
 			if res = mesh.do(mesh.callMCP(token, "", "Last-Event-Id: 1")); res.body != "data: "+want+"\n\n" {
-				t.Errorf("%s, resumed: %q", group, res.body)
+				t.Errorf("group %s: resumed event stream = %q, want one event with %s", group, res.body, want)
 			}
 
 			res = mesh.do(mesh.callMCP(token, rpc("tools/list", `{"cursor":"broken"}`)))
 			if res.StatusCode != http.StatusBadGateway || !strings.Contains(res.body, `"id":7,"error"`) {
-				t.Errorf("%s, not readable: %s %s", group, res.Status, res.body)
+				t.Errorf("group %s: response for an unparsable tool list = %s %s, want 502 with a JSON-RPC error",
+					group, res.Status, res.body)
 			}
 		}
 	})
@@ -267,7 +271,7 @@ func TestMCPCallsEndWithAccess(t *testing.T) {
 			}
 			c.end(sid)
 			if got := <-ended; !strings.Contains(got, c.want) {
-				t.Errorf("%s ended with %s, want %s", c.tool, got, c.want)
+				t.Errorf("the call of %s ended with %s, want it to contain %s", c.tool, got, c.want)
 			}
 		}
 	})
@@ -300,13 +304,14 @@ func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
 
 		if res.Body.Close(); res.StatusCode != http.StatusUnauthorized ||
 			!strings.Contains(res.Header.Get("Www-Authenticate"), "invalid_token") {
-			t.Errorf("%s: %s, %v", name, res.Status, res.Header)
+			t.Errorf("session %s during the upload: response = %s with headers %v, want 401 with invalid_token",
+				name, res.Status, res.Header)
 		}
 	}
 
 	mesh.app.Close() // Close waits for outstanding requests
 	if n := server.calls.Load(); n != 2 {
-		t.Errorf("the server got %d calls, want 2", n)
+		t.Errorf("the server received %d calls, want only the 2 warm-up calls", n)
 	}
 }
 
@@ -329,7 +334,8 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 		for range 16 {
 			h := mesh.do(mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id)).Header
 			if h.Get("X-Instance") != instance || h.Get("X-Mcp-Session-Id") != "1" || h.Get("Mcp-Session-Id") != id {
-				t.Fatalf("%s: the session %s of instance %s: %v", region, id, instance, h)
+				t.Fatalf("%s: a ping in session %s, begun at instance %s, has the headers %v, want the same instance and session",
+					region, id, instance, h)
 			}
 		}
 
@@ -346,25 +352,27 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 			"the server's id": mesh.callMCP(ana, ping, "Mcp-Session-Id: 1"), "another route": otherRoute,
 		} {
 			if res := mesh.do(r); res.StatusCode != http.StatusNotFound || strings.Contains(res.body, "jsonrpc") {
-				t.Errorf("%s, %s: %s %s", region, name, res.Status, res.body)
+				t.Errorf("%s, session ID misused (%s): response = %s %s, want a 404 that is not JSON-RPC",
+					region, name, res.Status, res.body)
 			}
 		}
 
 		instances[instance].Close()
-		mesh.eventually("the session ends with its instance", func() bool {
+		mesh.eventually("the session gets 404 after its instance stopped", func() bool {
 			res := mesh.do(mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id))
 			if res.Header.Get("X-Iapmesh-Region") != region {
-				t.Fatalf("the first node gave up on %s, where the other instance works: %s", region, res.body)
+				t.Fatalf("the response did not come from the region %s, although its other instance works: %s", region, res.body)
 			}
 			// The only other acceptable failure is a call on an already open connection, which the server may have
 			// received.
 			if res.StatusCode != http.StatusNotFound && !strings.Contains(res.body, "may have carried out") {
-				t.Fatalf("%s: the client stays with a server that is gone: %s %s", region, res.Status, res.body)
+				t.Fatalf("%s: response after the instance stopped = %s %s, want 404 so that the client starts a new session",
+					region, res.Status, res.body)
 			}
 			return res.StatusCode == http.StatusNotFound
 		})
 		if n := servers["a"].calls.Load() + servers["b"].calls.Load(); n != 17 {
-			t.Errorf("%s: the servers got %d calls", region, n)
+			t.Errorf("%s: the servers received %d calls, want 17", region, n)
 		}
 	}
 }
@@ -403,7 +411,8 @@ func TestMCPRefusesLongBodiesAtOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 		if res.Body.Close(); res.StatusCode != c.want || !res.Close {
-			t.Errorf("%s, %.40q: %s, want %d", c.host, strings.TrimPrefix(c.rest, signedIn), res.Status, c.want)
+			t.Errorf("host %s, request ending in %.40q: status = %s, want %d with Connection: close",
+				c.host, strings.TrimPrefix(c.rest, signedIn), res.Status, c.want)
 		}
 	}
 }

@@ -109,14 +109,16 @@ func TestMCPAppPageFollowsItsTool(t *testing.T) {
 			}
 			if res.StatusCode != http.StatusOK || !strings.Contains(res.body, want) ||
 				server.reads.Load()-before != reads {
-				t.Errorf("%s, %+v: %s %s", region, c, res.Status, res.body)
+				t.Errorf("%s, case %+v: response = %s %s, want 200 with %s, and %v reads at the server",
+					region, c, res.Status, res.body, want, reads)
 			}
 
 			records := mesh.decisionsOf(res)
 			if len(records) == 0 || slices.ContainsFunc(records, func(r audit.Record) bool {
 				return r.Decision != decision || r.Detail["tool"] != c.decidedAs || r.Detail["resource"] != c.uri
 			}) {
-				t.Errorf("%s, %+v: records %+v", region, c, records)
+				t.Errorf("%s, case %+v: decision records = %+v, want the case's tool and resource, allowed unless the case has a refusal",
+					region, c, records)
 			}
 		}
 	}
@@ -130,13 +132,13 @@ func TestMCPAppPageInSession(t *testing.T) {
 
 	res := mesh.readResource(eng, "ui://shared", "Mcp-Session-Id: "+session)
 	if session == "" || !strings.Contains(res.body, "content of ui://shared") {
-		t.Errorf("session %q: %s %s", session, res.Status, res.body)
+		t.Errorf("read in the session %q = %s %s, want the content of ui://shared", session, res.Status, res.body)
 	}
 
 	server.restarted.Store(true)
 	res = mesh.readResource(eng, "ui://shared", "Mcp-Session-Id: "+session)
 	if res.StatusCode != http.StatusNotFound {
-		t.Errorf("after the server has lost the session: %s %s", res.Status, res.body)
+		t.Errorf("read after the server lost the session = %s %s, want 404", res.Status, res.body)
 	}
 }
 
@@ -147,7 +149,8 @@ func TestMCPAppPageLookupNeedsTheCallersSession(t *testing.T) {
 
 	res := mesh.readResource(eng, "ui://search", "Mcp-Session-Id: 1") // the server's raw session ID, not one issued by the mesh
 	if res.StatusCode != http.StatusNotFound || server.lists.Load()+server.reads.Load() > 0 {
-		t.Errorf("%s %s, and the server got %d lists", res.Status, res.body, server.lists.Load())
+		t.Errorf("response = %s %s after %d tools/list calls at the server, want 404 and no calls",
+			res.Status, res.body, server.lists.Load())
 	}
 }
 
@@ -163,10 +166,11 @@ func TestMCPAppPageLookupCountsAgainstRate(t *testing.T) {
 		last = mesh.readResource(eng, "ui://search")
 	}
 	if server.lists.Load() != 2 || server.reads.Load() != 2 {
-		t.Errorf("the server got %d lists and %d reads", server.lists.Load(), server.reads.Load())
+		t.Errorf("the server received %d tools/list calls and %d reads, want 2 of each",
+			server.lists.Load(), server.reads.Load())
 	}
 	if last.StatusCode != http.StatusTooManyRequests || last.Header.Get("Retry-After") == "" {
-		t.Errorf("beyond the rate: %s %s", last.Status, last.body)
+		t.Errorf("response over the rate limit = %s %s, want 429 with Retry-After", last.Status, last.body)
 	}
 }
 
@@ -177,7 +181,7 @@ func TestMCPAppPageLookup(t *testing.T) {
 		token, _ := mesh.signInAs(strings.Fields(groups)...)
 		mesh.readResource(token, "ui://search")
 		if server.lists.Load() != 0 {
-			t.Fatalf("%s: the proxy lists the tools, although the rules alone decide", groups)
+			t.Fatalf("groups %s: the proxy listed the tools, want no lookup when the rules alone decide", groups)
 		}
 	}
 
@@ -186,20 +190,20 @@ func TestMCPAppPageLookup(t *testing.T) {
 	if !slices.ContainsFunc(mesh.kind(audit.KindDecision, 1), func(r audit.Record) bool {
 		return r.Detail["for_request"] == id && r.Detail["mcp_method"] == "tools/list" && r.Actor.Subject != ""
 	}) {
-		t.Error("the lookup has no record")
+		t.Error("the tools/list lookup has no decision record, want one that names the user and the original request")
 	}
 
 	reads := server.reads.Load()
 	server.listLoops.Store(true)
 	if res := mesh.readResource(eng, "ui://shared"); !strings.Contains(res.body, "more than 16 pages") {
-		t.Errorf("an endless list: %s", res.body)
+		t.Errorf("response with an endless tool list = %s, want \"more than 16 pages\"", res.body)
 	}
 
 	server.listFails.Store(true)
 	if res := mesh.readResource(eng, "ui://search"); !strings.Contains(res.body, "got status 500") {
-		t.Errorf("a list that fails: %s", res.body)
+		t.Errorf("response with a failing tool list = %s, want \"got status 500\"", res.body)
 	}
 	if server.reads.Load() != reads {
-		t.Error("the server got a read whose tool is not known")
+		t.Error("the server received a read although the lookup failed, want none")
 	}
 }

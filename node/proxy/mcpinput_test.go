@@ -48,10 +48,12 @@ func TestMCPRecordsUserInput(t *testing.T) {
 			}
 		}
 		if !strings.Contains(recorded, userInput) || ends != 1 {
-			t.Errorf("%.100s: recorded %.100q, with %d last events", message, recorded, ends)
+			t.Errorf("message %.100s: recorded %.100q with %d final events, want the user's input and 1 final event",
+				message, recorded, ends)
 		}
 		if strings.Contains(fmt.Sprint(mesh.decisionsOf(res)), "_sha256") {
-			t.Errorf("%.100s: a viewer can test a guess of the content", message)
+			t.Errorf("message %.100s: the decision record has a digest, want none, because a viewer could use it to test guesses of the content",
+				message)
 		}
 	}
 }
@@ -67,10 +69,10 @@ func TestMCPRecordsDigestOfUserInput(t *testing.T) {
 		records := mesh.decisionsOf(mesh.do(mesh.callMCP(token, message)))
 		if len(records) != 1 || records[0].Detail[event+"_sha256"] == "" ||
 			event == "input_responses" && records[0].Detail["input_responses_sha256"] != digest {
-			t.Errorf("%.100s: records %+v", message, records)
+			t.Errorf("message %.100s: decision records = %+v, want one with the digest of the input", message, records)
 		}
 	}
 	if content := mesh.contents(); content != nil {
-		t.Errorf("the route records no content, but the log has %.100q", content)
+		t.Errorf("recorded content = %.100q, want none on a route that does not record content", content)
 	}
 }

@@ -47,13 +47,15 @@ func TestMCPRuleBreaksNoClient(t *testing.T) {
 		token, _ := mesh.signInAs(strings.Fields(c.groups)...)
 		res := mesh.do(mesh.callMCP(token, rpc(c.method, "{}")))
 		if res.StatusCode != http.StatusOK || !strings.Contains(res.body, c.want) {
-			t.Errorf("%s, %s: %s %s, want %s", c.groups, c.method, res.Status, res.body, c.want)
+			t.Errorf("groups %s, method %s: response = %s %s, want 200 with %s",
+				c.groups, c.method, res.Status, res.body, c.want)
 		}
 		if c.want != `"code":403` {
 			continue
 		}
 		if r := mesh.decisionsOf(res); len(r) != 1 || r[0].Detail["tool"] != c.method {
-			t.Errorf("%s, %s: records %+v", c.groups, c.method, r)
+			t.Errorf("groups %s, method %s: decision records = %+v, want one with the method as its tool",
+				c.groups, c.method, r)
 		}
 	}
 }
@@ -74,6 +76,6 @@ func TestMCPRecordsNameTheObjectAndAFailure(t *testing.T) {
 
 	res = mesh.do(mesh.callMCP(token, rpc("resources/read", `{"uri":"file:///payroll"}`)))
 	if r := mesh.decisionsOf(res); len(r) != 1 || r[0].Detail["resource"] != "file:///payroll" {
-		t.Errorf("records: %+v", r)
+		t.Errorf("decision records = %+v, want one with the resource file:///payroll", r)
 	}
 }

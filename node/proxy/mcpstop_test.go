@@ -34,7 +34,7 @@ func TestStoppingNodeEndsMCPCalls(t *testing.T) {
 	server := func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 		if r.Header.Get("Accept-Encoding") != "" {
-			t.Error("the server may compress its response, to which the proxy could not add an error")
+			t.Error("the request to the server has Accept-Encoding, want none, because the proxy cannot append an error to a compressed response")
 		}
 		c := cases[r.Header.Get("X-Case")]
 		if c.contentType != "" {
@@ -65,7 +65,7 @@ func TestStoppingNodeEndsMCPCalls(t *testing.T) {
 		calls.Go(func() {
 			res, err := client.RoundTrip(r)
 			if err != nil {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("%s: the call failed before any response: %v", name, err)
 				return
 			}
 			defer res.Body.Close()
@@ -73,7 +73,8 @@ func TestStoppingNodeEndsMCPCalls(t *testing.T) {
 			body, err := io.ReadAll(res.Body)
 			if res.StatusCode != http.StatusOK || (err != nil) != (c.want == cut) ||
 				!strings.Contains(string(body), c.want) {
-				t.Errorf("%s: %s %q, %v", name, res.Status, body, err)
+				t.Errorf("%s: response = %s %q with read error %v, want 200 with %q (a read error if that is empty)",
+					name, res.Status, body, err, c.want)
 			}
 		})
 	}

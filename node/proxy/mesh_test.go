@@ -216,7 +216,7 @@ func (mesh *testMesh) run(f func(context.Context) error) {
 	mesh.t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
-			mesh.t.Logf("run: %v", err)
+			mesh.t.Logf("a background task returned an error: %v", err)
 		}
 	})
 }
@@ -416,7 +416,7 @@ func (r response) echo(t testing.TB) app.Echo {
 	t.Helper()
 	var e app.Echo
 	if err := json.Unmarshal([]byte(r.body), &e); err != nil || r.StatusCode != http.StatusOK {
-		t.Fatalf("%d %s: %v", r.StatusCode, r.body, err)
+		t.Fatalf("response = %d %s (decode error %v), want 200 with the echo application's JSON", r.StatusCode, r.body, err)
 	}
 	return e
 }

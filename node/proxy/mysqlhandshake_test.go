@@ -75,7 +75,8 @@ func TestLostUserAbortsNoMySQLHandshake(t *testing.T) {
 		}))
 
 		if err := <-answered; err != nil {
-			t.Errorf("%s: the server gets no login: %v", name, err)
+			t.Errorf("the client left %s: the server got error %v, want a login packet that completes the handshake",
+				name, err)
 		}
 	}
 }
@@ -90,11 +91,12 @@ func TestMySQLThatBlocksTheProxyIsFailing(t *testing.T) {
 	mesh.run(mesh.proxy.RunLogins)
 
 	readTunnel(t, mesh.openMySQL(), "")
-	mesh.eventually("a warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
+	mesh.eventually("the proxy reports one login warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
 	ahead.Store(int64(15 * time.Second))
 
 	mesh.awaitFailing("db", "Host is blocked")
 	if !strings.Contains(mesh.proxy.LoginWarnings()[0].Text, "blocked") || slices.Contains(answering(mesh.proxy), "db") {
-		t.Errorf("warnings: %v; answering: %v", mesh.proxy.LoginWarnings(), answering(mesh.proxy))
+		t.Errorf("login warnings = %v and healthy routes = %v, want a warning with \"blocked\" and db not healthy",
+			mesh.proxy.LoginWarnings(), answering(mesh.proxy))
 	}
 }

@@ -18,26 +18,27 @@ func TestMCPRoutesTakeServicesAndNoIngress(t *testing.T) {
 	}
 
 	if got := ask(); got != http.StatusOK {
-		t.Fatalf("an ingress asks about a route without mcp: %d", got)
+		t.Fatalf("forward auth for a route without mcp: status = %d, want 200", got)
 	}
 
 	s.apply(settingsYAML + strings.Replace(s.yaml, "name: other\n",
 		"name: other\nmcp: {}\ncors: {origins: ['https://client.example']}\n", 1))
 	if res := s.call(http.MethodDelete, host, token, nil); res.StatusCode != http.StatusOK {
-		t.Errorf("a service: %d %s", res.StatusCode, res.body)
+		t.Errorf("a service's request to the MCP route = %d %s, want 200", res.StatusCode, res.body)
 	}
 	if r := s.kind("decision", 2)[1]; r.Detail["client"] != "service/ci" {
-		t.Errorf("recorded %+v", r)
+		t.Errorf("decision record = %+v, want the client service/ci", r)
 	}
 
 	if got := ask(); got != http.StatusNotFound {
-		t.Errorf("an ingress asks about an MCP route: %d", got)
+		t.Errorf("forward auth for an MCP route: status = %d, want 404", got)
 	}
 
 	r := s.request(http.MethodDelete, host, "/", nil)
 	r.Header.Set("Origin", "https://client.example")
 	if res := s.do(r); res.StatusCode != http.StatusUnauthorized ||
 		!slices.Contains(res.Header["Access-Control-Expose-Headers"], "WWW-Authenticate") {
-		t.Errorf("a client in a page cannot read the challenge: %d %v", res.StatusCode, res.Header)
+		t.Errorf("cross-origin request without a token = %d %v, want 401 with WWW-Authenticate exposed to scripts",
+			res.StatusCode, res.Header)
 	}
 }

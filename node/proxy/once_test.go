@@ -45,7 +45,8 @@ func TestNoAnswerInvitesARepeatOfWhatTheServerHas(t *testing.T) {
 				if res.StatusCode != want || res.code() != c.code || res.Header.Get("Retry-After") != "" ||
 					res.Header.Get("Www-Authenticate") != "" ||
 					c.code == "session_ended" && !strings.Contains(res.body, "may have carried out") {
-					t.Errorf("%s %v %s", res.Status, res.Header, res.body)
+					t.Errorf("response = %s %v %s, want status %v with the code %q, no Retry-After or WWW-Authenticate, and for an ended session a note that the call may have run",
+						res.Status, res.Header, res.body, want, c.code)
 				}
 
 				if c.code != "session_ended" {
@@ -53,7 +54,8 @@ func TestNoAnswerInvitesARepeatOfWhatTheServerHas(t *testing.T) {
 				}
 				next := mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"search"}`)))
 				if next.StatusCode != http.StatusUnauthorized || server.calls.Load() != 1 {
-					t.Errorf("the next request: %s, %d calls", next.Status, server.calls.Load())
+					t.Errorf("the next request returned %s, and the server received %d calls in total, want 401 and 1",
+						next.Status, server.calls.Load())
 				}
 			})
 		}

@@ -113,7 +113,8 @@ func TestPagesOfOtherOriginsSendNothingWithTheUsersIdentity(t *testing.T) {
 					r.Header.Set("Upgrade", at.upgrade)
 				}
 				if res := mesh.do(r); res.StatusCode != at.want || at.want == no && res.code() != "cross_origin" {
-					t.Errorf("%s %s: %d %s, want %d", host, at.upgrade, res.StatusCode, res.code(), at.want)
+					t.Errorf("host %s, upgrade %q: response = %d %s, want status %d, with the code \"cross_origin\" if 403",
+						host, at.upgrade, res.StatusCode, res.code(), at.want)
 				}
 			}
 		})
@@ -135,13 +136,13 @@ func TestAWebSocketOfAnotherSiteIsRefusedAndRecorded(t *testing.T) {
 
 	if res, err := dial("https://evil.example"); err == nil || res == nil ||
 		res.StatusCode != http.StatusForbidden {
-		t.Fatalf("%v, %v", res, err)
+		t.Fatalf("cross-site WebSocket: got response %v and error %v, want 403", res, err)
 	}
 
 	if last := mesh.kind(audit.KindDecision, 1)[0]; last.Decision != audit.Deny ||
 		last.Reason != `sent by a page of another origin: "https://evil.example"` ||
 		last.Actor.Subject != "okta/00u1" {
-		t.Errorf("recorded %+v", last)
+		t.Errorf("decision record = %+v, want a deny for okta/00u1 that names the foreign origin", last)
 	}
 }
 
@@ -198,11 +199,12 @@ func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
 			}
 			if res.StatusCode != tc.status || res.Header.Get("Access-Control-Allow-Origin") != want ||
 				(res.Header.Get("Access-Control-Allow-Credentials") == "true") != tc.shared || res.Header.Get("Vary") != "Origin" {
-				t.Errorf("%d %v", res.StatusCode, res.Header)
+				t.Errorf("response = %d %v, want status %v, Vary: Origin, and CORS headers for the origin = %v",
+					res.StatusCode, res.Header, tc.status, tc.shared)
 			}
 			if res.StatusCode == http.StatusNoContent && (res.Header.Get("Access-Control-Allow-Methods") != "PUT" ||
 				res.Header.Get("Access-Control-Allow-Headers") != "content-type,x-csrf-token") {
-				t.Errorf("%v", res.Header)
+				t.Errorf("preflight response headers = %v, want the requested method and headers allowed", res.Header)
 			}
 		})
 	}
@@ -212,7 +214,7 @@ func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
 		w.Header().Set("Access-Control-Allow-Origin", "https://only.example")
 	})})
 	if got := send(own, http.MethodPut, app, own.ana()).Header["Access-Control-Allow-Origin"]; len(got) != 1 || got[0] != "https://only.example" {
-		t.Errorf("%q", got)
+		t.Errorf("Access-Control-Allow-Origin = %q, want only the application's own https://only.example", got)
 	}
 }
 
@@ -248,7 +250,8 @@ func TestScriptsReadAnswersOfApplicationsThatKnowCORS(t *testing.T) {
 		if got := h["Access-Control-Allow-Origin"]; len(got) != 1 || got[0] != tc.want || len(h["Vary"]) != 1 ||
 			(h.Get("Access-Control-Allow-Credentials") == "true") != shared ||
 			strings.Contains(h.Get("Access-Control-Expose-Headers"), "X-Total") != shared {
-			t.Errorf("%s: %v", name, h)
+			t.Errorf("%s: response headers = %v, want Access-Control-Allow-Origin %q, one Vary, and credentials and X-Total exposed = %v",
+				name, h, tc.want, shared)
 		}
 	}
 }

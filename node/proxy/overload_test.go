@@ -129,13 +129,14 @@ func TestSheddingIsReportedAndEnds(t *testing.T) {
 	// The waiting request still counts against the limit after a configuration change.
 	mesh.apply(settingsYAML + publicRoute("slow", "http://APP", ""))
 	if res := mesh.get("slow.example.com", "/", nil); res.code() != "overloaded" || !res.Close {
-		t.Errorf("%s, closes the connection: %v", res.body, res.Close)
+		t.Errorf("response while overloaded = %s with Connection: close = %v, want \"overloaded\" and a closed connection",
+			res.body, res.Close)
 	}
 	if got := warningTexts(p); !strings.HasPrefix(got, "slow: route slow is overloaded") {
-		t.Errorf("warnings: %q", got)
+		t.Errorf("warnings = %q, want \"route slow is overloaded\"", got)
 	}
 	if got := len(mesh.kind(audit.KindDecision, 1)); got != 1 {
-		t.Errorf("%d decisions, want none for the shed requests", got)
+		t.Errorf("%d decision records, want 1, and none for the shed requests", got)
 	}
 
 	var shed float64
@@ -146,14 +147,14 @@ func TestSheddingIsReportedAndEnds(t *testing.T) {
 		}
 	}
 	if shed != 2 {
-		t.Errorf("the metric counts %v requests, want 2", shed)
+		t.Errorf("iapmesh_requests_shed_total = %v, want 2", shed)
 	}
 
 	leave()
 	mesh.eventually("room", func() bool { return mesh.get("slow.example.com", "/", nil).StatusCode == http.StatusOK })
 	passed.Add(int64(time.Minute))
 	if got := warningTexts(p); got != "" {
-		t.Errorf("warnings a minute later: %q", got)
+		t.Errorf("warnings a minute later = %q, want none", got)
 	}
 }
 
@@ -167,13 +168,13 @@ func TestOpenStreamsAndTunnelsAreNotShed(t *testing.T) {
 	for i := range 10 {
 		res, err := mesh.server.Client().Do(mesh.request(http.MethodGet, "events.example.com", "/", nil))
 		if err != nil || res.StatusCode != http.StatusOK {
-			t.Fatalf("stream %d: %v, %v", i, res, err)
+			t.Fatalf("opening event stream %d: got response %v and error %v, want 200", i, res, err)
 		}
 		defer res.Body.Close()
 
 		ws, _, err := mesh.dial("db.example.com", mesh.port, mesh.ana())
 		if err != nil {
-			t.Fatalf("tunnel %d: %v", i, err)
+			t.Fatalf("opening tunnel %d: got error %v, want success", i, err)
 		}
 		defer ws.CloseNow()
 	}
@@ -197,12 +198,12 @@ func TestStreamsAreShedBeforeTheFilesRunOut(t *testing.T) {
 	for i := range 7 {
 		stream, refusal := open()
 		if refusal != "" {
-			t.Fatalf("stream %d: %s", i, refusal)
+			t.Fatalf("stream %d was refused with the code %s, want the first 7 admitted", i, refusal)
 		}
 		last = stream
 	}
 	if _, refusal := open(); refusal != "overloaded" {
-		t.Errorf("the eighth stream: %q", refusal)
+		t.Errorf("response code of the eighth stream = %q, want \"overloaded\"", refusal)
 	}
 	mesh.get("billing.example.com", "/", mesh.ana()).echo(t)
 
@@ -223,7 +224,7 @@ func TestSheddingInAnotherRegionMarksNoProxyAsFailing(t *testing.T) {
 
 	mesh.passed.Add(int64(time.Minute))
 	if failing := mesh.near.FailingUpstreams(); len(failing) > 0 {
-		t.Errorf("failing: %v", failing)
+		t.Errorf("failing upstreams = %v, want none", failing)
 	}
 	mesh.get("prefix.example.com", "/outside/", nil).echo(t)
 }

@@ -38,9 +38,9 @@ ca: |
 	const want = `"acr":"phr","device":{"authority":"laptops","id":"C02XK1","serial":"1f"}`
 	res := mesh.get("auth.example.com", "/.iapmesh/user", &http.Cookie{Name: session.CookieName, Value: token})
 	if !strings.Contains(strings.Join(strings.Fields(res.body), ""), want) {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("/.iapmesh/user = %d %s, want it to contain %s", res.StatusCode, res.body, want)
 	}
 	if res := mesh.get("auth.example.com", "/.iapmesh/user", mesh.ana()); strings.Contains(res.body, `"device"`) {
-		t.Errorf("without a device: %s", res.body)
+		t.Errorf("/.iapmesh/user for a session without a device = %s, want no device field", res.body)
 	}
 }

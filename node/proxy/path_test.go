@@ -19,12 +19,13 @@ func TestARequestIsDecidedRecordedAndForwarded(t *testing.T) {
 	saw := res.echo(t)
 
 	if saw.RequestURI != "/invoices/7?year=2026" || saw.Host != "billing.example.com:8443" {
-		t.Errorf("the application saw %s of %s", saw.RequestURI, saw.Host)
+		t.Errorf("the application received the URI %s for host %s, want /invoices/7?year=2026 for billing.example.com:8443",
+			saw.RequestURI, saw.Host)
 	}
 	id := res.Header.Get("X-Request-Id")
 	assertion := saw.Headers.Get("X-Iapmesh-Jwt-Assertion")
 	if assertion == "" || id == "" {
-		t.Fatalf("assertion %q, request id %q", assertion, id)
+		t.Fatalf("assertion = %q and request ID = %q, want both set", assertion, id)
 	}
 
 	delete(saw.Headers, "X-Iapmesh-Jwt-Assertion")
@@ -39,17 +40,17 @@ func TestARequestIsDecidedRecordedAndForwarded(t *testing.T) {
 		"Forwarded":    {"for=127.0.0.1;proto=http"},
 		"X-Request-Id": {id}, "X-Iapmesh-Region": {"eu-west"},
 	}, saw.Headers); diff != "" {
-		t.Error(diff)
+		t.Errorf("headers at the application (-want +got):\n%s", diff)
 	}
 	if got := res.Header.Get("X-Iapmesh-Region"); got != "eu-west" {
-		t.Errorf("answered by region %q", got)
+		t.Errorf("X-Iapmesh-Region of the response = %q, want eu-west", got)
 	}
 
 	decision := mesh.kind(audit.KindDecision, 1)[0]
 	outcome := mesh.kind(audit.KindOutcome, 1)[0]
 	if decision.Time.IsZero() || len(decision.Policies) != 1 || decision.Manifest == "" ||
 		decision.Actor.SigningKID == "" {
-		t.Errorf("decision %+v", decision)
+		t.Errorf("decision record = %+v, want a time, one policy, a manifest and a signing key ID", decision)
 	}
 
 	decision.Status, decision.BytesOut, decision.DurationMS = 0, 0, 0 // these are set if the same record is also the outcome
@@ -66,11 +67,12 @@ func TestARequestIsDecidedRecordedAndForwarded(t *testing.T) {
 		},
 	}
 	if diff := cmp.Diff(want, decision); diff != "" {
-		t.Error(diff)
+		t.Errorf("decision record (-want +got):\n%s", diff)
 	}
 
 	if outcome.RequestID != id || outcome.Status != 200 || outcome.BytesOut != int64(len(res.body)) ||
 		outcome.Kind == audit.KindOutcome && outcome.DecisionID.Node != "eu" {
-		t.Errorf("outcome %+v", outcome)
+		t.Errorf("outcome record = %+v, want the request's ID, status 200, the response size, and a link to the decision",
+			outcome)
 	}
 }

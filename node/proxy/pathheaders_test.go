@@ -29,7 +29,7 @@ func TestClientsCannotSendPathHeaders(t *testing.T) {
 		got := mesh.do(r).echo(t).Headers
 		for header, values := range got {
 			if slices.Contains(values, "/static") {
-				t.Errorf("%s: the application received %s", name, header)
+				t.Errorf("%s: the application received the client's header %s, want it removed", name, header)
 			}
 		}
 		if got.Get("Api_key") != "kept" {

@@ -27,7 +27,8 @@ allow_paths: [encoded_percent, non_utf8]
 	}
 	record := mesh.kind(audit.KindDecision, 1)[0]
 	if record.Path != "/job/feature%2Flogin/" || record.Detail["raw_path"] != branch {
-		t.Errorf("recorded the path %q with %v", record.Path, record.Detail)
+		t.Errorf("the decision record has the path %q and details %v, want the path decoded once, and the original in raw_path",
+			record.Path, record.Detail)
 	}
 
 	for _, path := range []string{"/%2573cript/", "/scr%FFipt/"} {

@@ -81,8 +81,8 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 			status := mesh.do(mesh.request(method, "app.example.com", path,
 				&http.Cookie{Name: session.CookieName, Value: token})).StatusCode
 			if answers[status]++; predicted != (status == http.StatusOK) {
-				t.Fatalf("%s %s by %+v (blocked: %t): %d, but %s says %t\n%s", method, path, who, blocked, status, by,
-					predicted, yaml)
+				t.Fatalf("%s %s by %+v (blocked: %t): the proxy returned %d, but %s predicts allowed = %t; configuration:\n%s",
+					method, path, who, blocked, status, by, predicted, yaml)
 			}
 		}
 
@@ -118,7 +118,7 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 
 	for _, status := range []int{200, 400, 401, 403, 405} {
 		if answers[status] == 0 {
-			t.Errorf("no request got %d: %v", status, answers)
+			t.Errorf("no random request got status %d, want every status covered; counts: %v", status, answers)
 		}
 	}
 }

@@ -147,7 +147,8 @@ func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
 		}
 
 		if t.Failed() {
-			t.Fatalf("before:\n%s\nafter:\n%s", last, yaml)
+			t.Fatalf("a prediction was wrong in this round; previous configuration:\n%s\ncurrent configuration:\n%s",
+				last, yaml)
 		}
 		last = yaml
 	}
@@ -155,7 +156,8 @@ func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
 	for _, route := range []string{"db", "tools", "web"} {
 		for _, what := range []string{"allowed true", "allowed false", "gain", "loss", "same", "different", "no"} {
 			if m.seen[route+" "+what] == 0 {
-				t.Errorf("no case of %q at %s: %v", what, route, m.seen)
+				t.Errorf("the random configurations produced no case of %q for the route %s, want at least one; counts: %v",
+					what, route, m.seen)
 			}
 		}
 	}
@@ -226,7 +228,7 @@ func (m *predicted) checkPolicyCommands(u *prober, p probe) {
 		Host: p.route + ".example.com", Region: "eu-west", SourceIP: netip.MustParseAddr("127.0.0.1"), Now: time.Now(),
 		Operation: p.op}, path, view.HasProxy)
 	if err != nil || got.Allow != p.allowed {
-		m.t.Errorf("%s: %+v, but Predict says %+v, %v", u.Email, p, got, err)
+		m.t.Errorf("user %s: the probe's result is %+v, but Predict = %+v, %v", u.Email, p, got, err)
 	}
 
 	in := policy.TestRequest{User: "u", Method: p.method, URL: "https://" + p.route + "/", Region: "eu-west",
@@ -238,7 +240,7 @@ func (m *predicted) checkPolicyCommands(u *prober, p probe) {
 		Users: map[string]policy.TestUser{"u": {Subject: who.Subject, Email: who.Email, Groups: who.Groups}}},
 		target.ForTests(view.Config))[0]
 	if result.Pass != p.allowed {
-		m.t.Errorf("%s: %+v, but a policy test says %+v", u.Email, p, result)
+		m.t.Errorf("user %s: the probe's result is %+v, but the policy test's result is %+v", u.Email, p, result)
 	}
 }
 
@@ -261,7 +263,8 @@ func (m *predicted) checkExplain(then, now probe) {
 		m.seen[then.route+" "+string(want)]++
 		return
 	}
-	m.t.Errorf("%+v and now %t, but explain says: %s. %s %s", then, now.allowed, e.Headline, e.Again.Text, e.Today.Text)
+	m.t.Errorf("the probe was %+v and is now allowed = %t, but Explain disagrees: %s. %s %s",
+		then, now.allowed, e.Headline, e.Again.Text, e.Today.Text)
 }
 
 // checkAccess compares ListAccess with the probes' results, both for the signed-in user and for a query
@@ -292,7 +295,8 @@ func (m *predicted) checkAccess(u *prober) {
 				m.seen[row.Route+" no"]++
 			}
 			if row.Now != first || no == some || row.Answer == iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES && refused {
-				m.t.Errorf("%v: some allowed: %t, some refused: %t, but access says %v", req, some, refused, row)
+				m.t.Errorf("ListAccess(%v): some probes were allowed = %t and some refused = %t, which contradicts the row %v",
+					req, some, refused, row)
 			}
 		}
 	}
@@ -319,7 +323,8 @@ func (m *predicted) checkDiff(u *prober, before []probe, diff *access.Preview, c
 				m.seen[route+" "+what]++
 			}
 			if !unjudged && (changed && !listed || complete && listed && !changed) {
-				m.t.Errorf("%s at %s: a %s: %t, but diff says %+v", u.Email, route, what, changed, diff)
+				m.t.Errorf("user %s, route %s: the probes show a %s = %t, but the preview disagrees: %+v",
+					u.Email, route, what, changed, diff)
 			}
 		}
 	}

@@ -86,7 +86,8 @@ func TestEachRefusalOfTheProxyIsPredictedOrCannotBe(t *testing.T) {
 			Region: "eu-west", SourceIP: netip.MustParseAddr("127.0.0.1"), Now: time.Now(), KeyringAge: age,
 			Operation: policy.Operation{Tool: tc.tool}}, r.URL.Opaque, nil)
 		if arrived := res.Header.Get("X-Instance") != ""; arrived != tc.arrives || arrived != (err == nil && got.Allow) {
-			t.Errorf("%+v: the proxy answers %s %s, and Predict says %+v, %v", tc, res.Status, res.code(), got, err)
+			t.Errorf("case %+v: the proxy returned %s %s and Predict = %+v, %v; want both to match the case's arrives field",
+				tc, res.Status, res.code(), got, err)
 		}
 	}
 
@@ -99,12 +100,12 @@ func TestEachRefusalOfTheProxyIsPredictedOrCannotBe(t *testing.T) {
 	codes := answerCodes(t)
 	for _, code := range codes {
 		if !seen[code] {
-			t.Errorf("the answer %s has no case here. Refuse by a function of internal/target that Screen or Decide "+
-				"calls, or say in notPredicted why no command can know it", code)
+			t.Errorf("the response code %s has no case in this test. Refuse through a function of internal/target that Screen or Decide calls, or explain in notPredicted why no command can predict it",
+				code)
 		}
 	}
 	if !slices.Contains(codes, "bad_method") {
-		t.Errorf("the answers were not found in the source: %q", codes)
+		t.Errorf("response codes found in the proxy's source = %q, want bad_method among them", codes)
 	}
 }
 

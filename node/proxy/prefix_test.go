@@ -67,7 +67,7 @@ func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
 			status, body := mesh.raw(fmt.Sprintf("GET %s HTTP/1.1\r\nHost: %s.example.com\r\nConnection: close\r\n\r\n", tc.target, tc.host))
 			if tc.want == bad {
 				if status != http.StatusBadRequest {
-					t.Errorf("%d, want it refused: %s", status, body)
+					t.Errorf("status = %d, want 400: %s", status, body)
 				}
 				return
 			}
@@ -75,7 +75,8 @@ func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
 			shown := strings.Contains(body, `"X-Forwarded-Prefix"`)
 			if status != http.StatusOK || !strings.Contains(body, `"request_uri": `+quoted(tc.want)) || shown != (tc.prefix != "") ||
 				shown && !strings.Contains(body, `"`+tc.prefix+`"`) {
-				t.Errorf("%d, want %s below %q: %s", status, tc.want, tc.prefix, body)
+				t.Errorf("status = %d, want 200 with the request URI %s and X-Forwarded-Prefix %q at the application: %s",
+					status, tc.want, tc.prefix, body)
 			}
 		})
 	}
@@ -90,7 +91,8 @@ func TestABrowserOpensTheFirstPageWithASlash(t *testing.T) {
 
 	if res := mesh.do(r); res.StatusCode != http.StatusTemporaryRedirect ||
 		res.Header.Get("Location") != "http://tools.example.com/prom/?a=b" {
-		t.Errorf("%d to %q", res.StatusCode, res.Header.Get("Location"))
+		t.Errorf("response = %d with Location %q, want 307 to http://tools.example.com/prom/?a=b",
+			res.StatusCode, res.Header.Get("Location"))
 	}
 }
 
@@ -139,14 +141,14 @@ func TestUsersGetPathsThatTheyCanOpen(t *testing.T) {
 		app := mesh.app.Listener.Addr().String()
 		r.Header.Set(tc.header, strings.ReplaceAll(tc.sent, "APP", app))
 		if got := mesh.do(r).Header[tc.header]; !slices.Equal(got, []string{tc.want}) {
-			t.Errorf("%s: %s %s became %q, want %s", tc.url, tc.header, tc.sent, got, tc.want)
+			t.Errorf("request to %s: header %s with the value %s became %q, want %s", tc.url, tc.header, tc.sent, got, tc.want)
 		}
 	}
 
 	r := mesh.request("MOVE", "tools.example.com", "/prom/a", nil)
 	r.Header.Set("Destination", "https://tools.example.com/b")
 	if res := mesh.do(r); res.StatusCode != http.StatusBadRequest {
-		t.Errorf("moved out of the route: %d", res.StatusCode)
+		t.Errorf("MOVE to a destination outside the route: status = %d, want 400", res.StatusCode)
 	}
 }
 
@@ -210,7 +212,8 @@ allow: [{authenticated: true}]
 		res := mesh.do(mesh.request(http.MethodPost, host, "/"+path, nil))
 		if got := res.Header.Get("Location"); tc.want == "refused" && res.StatusCode != http.StatusBadRequest ||
 			tc.want != "refused" && (res.StatusCode != http.StatusTemporaryRedirect || got != tc.want) {
-			t.Errorf("%s: %d to %q, want %s", tc.url, res.StatusCode, got, tc.want)
+			t.Errorf("POST %s = %d with Location %q, want 307 to %s (400 for \"refused\")",
+				tc.url, res.StatusCode, got, tc.want)
 		}
 	}
 
@@ -227,12 +230,13 @@ allow: [{authenticated: true}]
 	} {
 		res := mesh.get("app.example.com", tc.path, tc.cookie)
 		if res.StatusCode != tc.status || res.Header.Get("Content-Type") != tc.kind || tc.body != "" && res.body != tc.body {
-			t.Errorf("%s: %d %s %q", tc.path, res.StatusCode, res.Header.Get("Content-Type"), res.body)
+			t.Errorf("GET %s = %d %s %q, want %v %s %q",
+				tc.path, res.StatusCode, res.Header.Get("Content-Type"), res.body, tc.status, tc.kind, tc.body)
 		}
 	}
 
 	if r := mesh.kind("outcome", 1)[0]; r.Status != http.StatusTemporaryRedirect {
-		t.Errorf("recorded %+v", r)
+		t.Errorf("first outcome record = %+v, want status 307", r)
 	}
 }
 
@@ -248,7 +252,7 @@ answer: {status: 503}
 allow: [{anyone: true}]
 `})
 	if res := mesh.ask(byParts("GET", "app.example.com", "/"), nil, nil); res.StatusCode != http.StatusNotFound {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("forward auth = %d %s, want 404", res.StatusCode, res.body)
 	}
 }
 
@@ -268,6 +272,6 @@ func TestEarlyHintsGetThePrefixOnce(t *testing.T) {
 		}})))
 
 	if want := "<http://prefix.example.com/outside/a.css>; rel=preload"; hint != want {
-		t.Errorf("%s, want %s", hint, want)
+		t.Errorf("Link header of the early hints = %s, want %s", hint, want)
 	}
 }

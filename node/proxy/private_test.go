@@ -40,16 +40,16 @@ func TestNobodyElseConnectsToAPrivateRegion(t *testing.T) {
 
 		mesh.makePrivate(keyring.NodeLeft)
 		if res := mesh.get("orders.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
-			t.Errorf("%s: %s", name, res.Status)
+			t.Errorf("%s: status = %s, want 502", name, res.Status)
 		}
 
 		for _, target := range mesh.near.Targets() { // health checks and doctor use these targets
 			if !strings.HasPrefix(target.Config.URL, upstream.NodeURL) {
-				t.Errorf("%s: it checks %s", name, target.Config.URL)
+				t.Errorf("%s: the proxy checks the upstream %s directly, want only node targets", name, target.Config.URL)
 			}
 		}
 		if got.Load() > 0 && nodes == nil { // if us-east had a node, its health checks may have reached the application
-			t.Errorf("%s: the application got a request", name)
+			t.Errorf("%s: the application received a request, want none", name)
 		}
 	}
 }
@@ -62,7 +62,7 @@ func TestNobodyElseConnectsToARegionWhoseProxiesDialedOut(t *testing.T) {
 			State: keyring.NodeLeft, Addresses: keyring.Addresses{DialOut: true}}
 	})
 	if res := mesh.get("orders.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
-		t.Error(res.Status)
+		t.Errorf("status = %s, want 502 because the region has no proxy left", res.Status)
 	}
 }
 
@@ -73,7 +73,7 @@ func TestAPrivateNodeConnectsOnlyToItsOwnRegion(t *testing.T) {
 `}, "us")
 	mesh.makePrivate(keyring.NodeActive)
 	if got := mesh.far[0].Targets(); len(got) != 1 || got[0].Config.URL != mesh.app.URL {
-		t.Errorf("%d targets", len(got))
+		t.Errorf("the private proxy has %d targets, want only the upstream in its own region", len(got))
 	}
 }
 
@@ -96,7 +96,8 @@ func TestProxiesTakeNoRequestsFromAPrivateNode(t *testing.T) {
 		r.URL.Host, r.Close = l.Addr().String(), true
 		r.Header.Set("X-Iapmesh-Relay", strings.Repeat("0", 32)+" 198.51.100.1:1")
 		if res := mesh.do(r); (res.StatusCode == http.StatusOK) == private {
-			t.Errorf("private %v: %s", private, res.Status)
+			t.Errorf("request relayed by a node with private = %v: status = %s, want 200 only from a public node",
+				private, res.Status)
 		}
 	}
 }
@@ -122,7 +123,7 @@ func TestAPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
 	ana, _ := mesh.signInAs("okta/eng")
 	call, page := mesh.do(mesh.callMCP(ana, rpc("initialize", "{}"))), mesh.get("orders.example.com", "/", nil)
 	if len(page.Cookies()) != 1 {
-		t.Fatalf("%s, cookies %v", page.Status, page.Cookies())
+		t.Fatalf("first response = %s with the cookies %v, want one affinity cookie", page.Status, page.Cookies())
 	}
 
 	mesh.apply(settingsYAML + routes(far+fmt.Sprintf(", {url: %q, region: eu-west}", urls["near"])))
@@ -130,18 +131,20 @@ func TestAPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
 	for range 12 {
 		h := mesh.do(mesh.callMCP(ana, rpc("ping", "{}"), "Mcp-Session-Id: "+id)).Header
 		if h.Get("X-Instance") != call.Header.Get("X-Instance") || h.Get("X-Mcp-Session-Id") != "1" {
-			t.Fatalf("session %s: %v", id, h)
+			t.Fatalf("ping in the MCP session %s has the headers %v, want the same instance and session as at initialize",
+				id, h)
 		}
 		res := mesh.get("orders.example.com", "/", page.Cookies()[0])
 		if res.Header.Get("X-Instance") != page.Header.Get("X-Instance") || len(res.Cookies()) > 0 {
-			t.Fatalf("affinity: %v", res.Header)
+			t.Fatalf("response with the affinity cookie has the headers %v, want the same instance and no new cookie",
+				res.Header)
 		}
 	}
 
 	for _, forged := range []string{"us-east.1", "eu-west.1", "nowhere.1", strings.TrimPrefix(id, "us-east.")} {
 		res := mesh.do(mesh.callMCP(ana, rpc("ping", "{}"), "Mcp-Session-Id: "+forged))
 		if res.StatusCode != http.StatusNotFound {
-			t.Errorf("session %s: %s", forged, res.Status)
+			t.Errorf("ping with the forged session ID %s: status = %s, want 404", forged, res.Status)
 		}
 	}
 }
@@ -157,6 +160,6 @@ func TestAPrivateNodeLeavesASignInToTheUsersProxy(t *testing.T) {
 	mesh.far[0].ServeHTTP(w, r)
 	if to := w.Header()["Location"]; w.Code != http.StatusFound ||
 		!slices.Equal(to, []string{"/.iapmesh/sign_in?rd=%2Fa%3Fb"}) {
-		t.Errorf("%d to %s", w.Code, to)
+		t.Errorf("response = %d with Location %s, want 302 to /.iapmesh/sign_in?rd=%%2Fa%%3Fb", w.Code, to)
 	}
 }

@@ -39,7 +39,7 @@ func TestRequestEndsWhenItsRouteChangesProtocol(t *testing.T) {
 
 				mesh.apply(settingsYAML + routeWith(after))
 				if res := <-answered; res.code() != "denied" {
-					t.Errorf("%s %s", res.Status, res.body)
+					t.Errorf("response to the open request = %s %s, want the code \"denied\"", res.Status, res.body)
 				}
 			})
 		}
@@ -71,7 +71,8 @@ func TestCookieDoesNotOpenARouteThatHasJustGotMCP(t *testing.T) {
 	res := mesh.do(r)
 	if res.StatusCode != http.StatusServiceUnavailable || !strings.Contains(res.body, "unknown_key") ||
 		server.calls.Load() > 0 || mesh.views.Load() != newest {
-		t.Errorf("%s %s, %d calls", res.Status, res.body, server.calls.Load())
+		t.Errorf("response = %s %s with %d calls at the server, want 503 \"unknown_key\" and no call, after waiting for the newer view",
+			res.Status, res.body, server.calls.Load())
 	}
 }
 
@@ -81,6 +82,6 @@ func TestEachSchemeWithAGatewayHasOne(t *testing.T) {
 	slices.Sort(have)
 	slices.Sort(want)
 	if !slices.Equal(have, want) {
-		t.Errorf("newGateways has %q, and the table of schemes %q", have, want)
+		t.Errorf("schemes in newGateways = %q, want %q as in the table of schemes", have, want)
 	}
 }

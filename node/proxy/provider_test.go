@@ -39,23 +39,25 @@ func TestASessionOfAnotherProviderIsDenied(t *testing.T) {
 	res := mesh.do(r)
 	if res.StatusCode != http.StatusForbidden || res.code() != "other_provider" ||
 		!strings.Contains(res.body, `href="/.iapmesh/sign_in?rd=%2Fpartners%2Flist%3Fof%3Dall"`) {
-		t.Errorf("%d %s %s", res.StatusCode, res.code(), res.body)
+		t.Errorf("response = %d %s %s, want a 403 \"other_provider\" page with a sign-in link",
+			res.StatusCode, res.code(), res.body)
 	}
 	if len(res.Cookies()) != 0 {
-		t.Errorf("the session, which counts elsewhere, is taken away: %v", res.Cookies())
+		t.Errorf("the response sets the cookies %v, want the session left alone because other routes accept it",
+			res.Cookies())
 	}
 
 	if d := mesh.kind("decision", 1)[0]; d.Decision != "deny" || d.Route != "partners" ||
 		d.Actor.Subject != "okta/00u1" || !strings.Contains(d.Reason, "okta") {
-		t.Errorf("recorded %+v", d)
+		t.Errorf("decision record = %+v, want a deny on the route partners for okta/00u1 that names the provider", d)
 	}
 
 	if res := mesh.get("billing.example.com", "/partners", mesh.ana()); res.StatusCode != http.StatusForbidden ||
 		res.Header.Get("Content-Type") != "application/problem+json" {
-		t.Errorf("a program: %d %s", res.StatusCode, res.body)
+		t.Errorf("response to an API client = %d %s, want a 403 problem document", res.StatusCode, res.body)
 	}
 	if res := mesh.get("billing.example.com", "/", mesh.ana()); res.StatusCode != http.StatusOK {
-		t.Errorf("its own route: %d", res.StatusCode)
+		t.Errorf("status at a route that accepts the provider = %d, want 200", res.StatusCode)
 	}
 }
 
@@ -67,13 +69,13 @@ func TestASessionOfAnotherProviderIsNobody(t *testing.T) {
 	for host, path := range map[string]string{"billing.example.com": "/about", "open.example.com": "/"} {
 		saw := mesh.get(host, path, mesh.ana()).echo(t)
 		if got := saw.Headers.Get("X-Iapmesh-Jwt-Assertion"); got != "" {
-			t.Errorf("%s%s: asserted", host, path)
+			t.Errorf("%s%s: the application received an assertion, want none", host, path)
 		}
 	}
 
 	for _, d := range mesh.kind("decision", 2) {
 		if d.Decision != "allow" || d.Actor.Subject != "" {
-			t.Errorf("recorded %+v", d)
+			t.Errorf("decision record = %+v, want an allow without a subject", d)
 		}
 	}
 }

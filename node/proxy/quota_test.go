@@ -33,7 +33,7 @@ func (mesh *testMesh) leavesConnections(n int) {
 	mesh.t.Helper()
 	q, err := mesh.proxy.OpenQuota("okta/00u1")
 	if err != nil || q.Widen(4096-1-n) != nil {
-		mesh.t.Fatal("ana has connections already")
+		mesh.t.Fatal("cannot reserve ana's connection quota, want it unused before this call")
 	}
 }
 
@@ -49,7 +49,8 @@ func TestEachProtocolButPlainHTTPCountsAsAConnection(t *testing.T) {
 		refused := res.StatusCode == http.StatusTooManyRequests && res.code() == "too_many_connections" &&
 			strings.Contains(res.body, "too many open connections")
 		if refused == (name == "plain") {
-			t.Errorf("%s, at the limit: %s %s", name, res.Status, res.body)
+			t.Errorf("%s route with the quota used up: response = %s %s, want 429 \"too_many_connections\" unless it is plain HTTP",
+				name, res.Status, res.body)
 		}
 
 		last.Close()
@@ -82,7 +83,7 @@ func TestEachTunnelCountsAsAConnection(t *testing.T) {
 		}
 
 		if status := dial(); status != http.StatusTooManyRequests {
-			t.Errorf("%s, at the limit: %d", name, status)
+			t.Errorf("%s tunnel with the quota used up: status = %d, want 429", name, status)
 		}
 		_ = open.CloseNow()
 		mesh.eventually(name+" gives its connection back", func() bool { return dial() == http.StatusSwitchingProtocols })
@@ -118,7 +119,8 @@ func TestMCPMessagesCountAgainstTheUsersLimit(t *testing.T) {
 		} {
 			res := mesh.do(mesh.callMCP(token, body))
 			if refused := strings.Contains(res.body, "Too much of your data"); refused != (full && large) {
-				t.Errorf("full: %t, %.70s: %s %.200s", full, body, res.Status, res.body)
+				t.Errorf("data quota used up = %t, message %.70s: response = %s %.200s, want a refusal only for a large message over the quota",
+					full, body, res.Status, res.body)
 			}
 		}
 
@@ -128,7 +130,8 @@ func TestMCPMessagesCountAgainstTheUsersLimit(t *testing.T) {
 			res.Body.Close()
 		}
 		if strings.Contains(string(stream), long) == full {
-			t.Errorf("full: %t, and the stream has %d bytes", full, len(stream))
+			t.Errorf("data quota used up = %t: the event stream has %d bytes, want the large event only within the quota",
+				full, len(stream))
 		}
 		others.Add(256 << 20)
 	}
@@ -150,7 +153,7 @@ func TestLostUserEndsAGatewayThatWaitsForItsServer(t *testing.T) {
 
 	mesh.usesAllConnections()
 	_ = ws.CloseNow()
-	mesh.eventually("the connection is given back", func() bool { return mesh.usesAllConnections() != nil })
+	mesh.eventually("the connection is returned to the user's quota", func() bool { return mesh.usesAllConnections() != nil })
 }
 
 func TestLongUploadCountsAsConnections(t *testing.T) {
@@ -162,7 +165,7 @@ func TestLongUploadCountsAsConnections(t *testing.T) {
 	mesh.leavesConnections(8)
 	for size, want := range map[int]int{64 << 10: http.StatusOK, 65 << 10: http.StatusTooManyRequests} {
 		if res := mesh.do(mesh.callMCP(token, strings.Repeat("x", size))); res.StatusCode != want {
-			t.Errorf("%d bytes: %s %s", size, res.Status, res.body)
+			t.Errorf("upload of %d bytes = %s %s, want status %v", size, res.Status, res.body, want)
 		}
 	}
 }
@@ -194,7 +197,7 @@ func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
 	for range 2 {
 		res, err := mesh.server.Client().Do(mesh.callMCP(token, ""))
 		if err != nil || res.StatusCode != http.StatusOK {
-			t.Fatal(res, err)
+			t.Fatalf("opening the response: got %v and error %v, want 200", res, err)
 		}
 		defer res.Body.Close()
 		bodies = append(bodies, res.Body)
@@ -208,10 +211,10 @@ func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
 		}
 	}
 	if whole != 1 {
-		t.Errorf("%d responses go on", whole)
+		t.Errorf("%d of the 2 stalled responses continued, want 1", whole)
 	}
 
-	mesh.eventually("its record says why", func() bool {
+	mesh.eventually("an outcome record says that the client did not keep up", func() bool {
 		return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
 			return strings.Contains(r.Reason, "did not keep up")
 		})

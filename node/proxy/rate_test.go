@@ -35,7 +35,7 @@ func (mesh *testMesh) statuses(cookie *http.Cookie, address, path string, want .
 		got = append(got, mesh.do(r).StatusCode)
 	}
 	if !slices.Equal(got, want) {
-		mesh.t.Errorf("%s from %s: %v, want %v", path, address, got, want)
+		mesh.t.Errorf("statuses of GET %s from %q = %v, want %v", path, address, got, want)
 	}
 }
 
@@ -103,11 +103,12 @@ func TestFirstRateRefusalIsRecordedAndOthersAreCounted(t *testing.T) {
 
 		if len(records) != 1 || records[0].Actor.Subject != subject ||
 			!strings.Contains(records[0].Reason, "rate limit of 2/h") {
-			t.Errorf("%q: the records are %+v", subject, records)
+			t.Errorf("subject %q: refusal records = %+v, want one for that subject that names the rate limit of 2/h",
+				subject, records)
 		}
 		counted := mesh.refused.list()
 		if !slices.Equal(counted, slices.Repeat([]string{"127.0.0.1 limited rate_limited"}, 19)) {
-			t.Errorf("%q: counted are %q", subject, counted)
+			t.Errorf("subject %q: counted refusals = %q, want 19 of rate_limited", subject, counted)
 		}
 	}
 }
@@ -122,14 +123,14 @@ func TestBrowserLearnsWhenToTryAgain(t *testing.T) {
 	for _, text := range []string{"Too many requests", "allows 2 requests per hour. Try again in ",
 		`<a class="button" href="">Try again</a>`} {
 		if res.StatusCode != http.StatusTooManyRequests || !strings.Contains(res.body, text) {
-			t.Errorf("%s, and the page lacks %q:\n%s", res.Status, text, res.body)
+			t.Errorf("response = %s, want a 429 page with %q:\n%s", res.Status, text, res.body)
 		}
 	}
 
 	script := mesh.request(http.MethodGet, "limited.example.com", "/", ana)
 	script.Header.Set("Origin", "https://shop.example.com")
 	if h := mesh.do(script).Header; h.Get("Access-Control-Expose-Headers") != "Retry-After" {
-		t.Errorf("a script cannot read Retry-After: %v", h)
+		t.Errorf("cross-origin response headers = %v, want Retry-After exposed to scripts", h)
 	}
 }
 
@@ -150,7 +151,7 @@ func TestOpenConnectionOutlastsTheRate(t *testing.T) {
 	mesh.apply(mesh.yaml(gatewayYAML + "rate: 1/h\n"))
 	_, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, "postgres")
 	if err == nil || res == nil || res.StatusCode != http.StatusTooManyRequests {
-		t.Fatalf("a third connection: %v", err)
+		t.Fatalf("third connection: got error %v, want a refusal with status 429", err)
 	}
 
 	for _, ws := range []*websocket.Conn{first, second} {
@@ -158,7 +159,7 @@ func TestOpenConnectionOutlastsTheRate(t *testing.T) {
 			t.Fatal(err)
 		}
 		if data, end := readTunnel(t, ws, "still here"); end != "" {
-			t.Errorf("the connection has ended with %q: %s", end, data)
+			t.Errorf("an open connection ended with %q after the data %s, want it to stay open", end, data)
 		}
 	}
 }

@@ -39,7 +39,7 @@ func TestAShortRequestHasOneRecord(t *testing.T) {
 			}
 			if r := records[0]; r.Kind != audit.KindDecision || r.Decision != audit.Allow || r.Status != res.StatusCode ||
 				r.BytesOut != int64(len(res.body)) || r.DurationMS <= 0 {
-				t.Errorf("%s: %+v", name, r)
+				t.Errorf("%s: record = %+v, want an allow decision with the response's status, size and duration", name, r)
 			}
 			return true
 		})
@@ -61,13 +61,14 @@ func TestTwoRecordsWhereOneWouldNotBeTrue(t *testing.T) {
 	})})
 
 	res := mesh.get("billing.example.com", "/slow", mesh.ana())
-	mesh.eventually("the outcome", func() bool { return len(mesh.of(res)) == 2 })
+	mesh.eventually("the slow request has both a decision and an outcome record", func() bool { return len(mesh.of(res)) == 2 })
 	if r := mesh.of(res); r[0].Status != 0 || r[1].Kind != audit.KindOutcome || r[1].Status != http.StatusOK {
-		t.Errorf("slow: %+v", r)
+		t.Errorf("records of the slow request = %+v, want a decision without a status, then an outcome with 200", r)
 	}
 	if r := mesh.of(res); r[1].Actor.Subject == "" || !reflect.DeepEqual(r[1].Actor, r[0].Actor) ||
 		r[1].SourceIP != r[0].SourceIP || r[1].Path != "/slow" || r[1].Decision != "" {
-		t.Errorf("the outcome does not name the request's user, source and path: %+v", r)
+		t.Errorf("records of the slow request = %+v, want the outcome to repeat the user, source and path, but not the decision",
+			r)
 	}
 
 	cut, err := mesh.server.Client().Transport.RoundTrip(mesh.request(http.MethodGet, "billing.example.com", "/cut",
@@ -78,9 +79,9 @@ func TestTwoRecordsWhereOneWouldNotBeTrue(t *testing.T) {
 	cut.Body.Close()
 
 	res = response{Response: cut}
-	mesh.eventually("the true outcome", func() bool { return len(mesh.of(res)) == 2 })
+	mesh.eventually("the truncated response has a separate outcome record", func() bool { return len(mesh.of(res)) == 2 })
 	if r := mesh.of(res); r[1].Kind != audit.KindOutcome || r[1].BytesOut != 5 {
-		t.Errorf("cut: %+v", r)
+		t.Errorf("records of the truncated response = %+v, want an outcome with 5 bytes sent", r)
 	}
 }
 
@@ -90,12 +91,13 @@ func TestOutcomeOfADeniedRequestIsNoSuccess(t *testing.T) {
 	stranger, _ := mesh.signInAs("okta/strangers")
 
 	res := mesh.get("billing.example.com", "/", stranger)
-	mesh.eventually("the outcome", func() bool { return len(mesh.of(res)) == 2 })
+	mesh.eventually("the request has both a decision and an outcome record", func() bool { return len(mesh.of(res)) == 2 })
 
 	records := mesh.of(res)
 	decision, outcome := auditfacts.Of(&records[0]), auditfacts.Of(&records[1])
 	if decision.Refusals != 1 || outcome.Refusals != 0 || outcome.Result != auditfacts.Unknown {
-		t.Errorf("the decision says %+v, and its outcome %+v", decision, outcome)
+		t.Errorf("facts of the decision = %+v and of the outcome = %+v, want one refusal in the decision, and none with an Unknown result in the outcome",
+			decision, outcome)
 	}
 }
 
@@ -110,7 +112,7 @@ func TestThereIsNoRoomAnyMoreWhenTheAnswerComes(t *testing.T) {
 					mesh.auditLog.full(fault.New(fault.Exhausted, "no room"))
 				})})
 			cookie := mesh.ana()
-			mesh.eventually("a request without a record", func() bool {
+			mesh.eventually("a request finishes without an audit record", func() bool {
 				mesh.auditLog.full(nil)
 				res := mesh.get("billing.example.com", "/", cookie)
 				if len(mesh.of(res)) > 0 { // forwarding took more than 25 ms on a busy machine, so try again
@@ -119,7 +121,8 @@ func TestThereIsNoRoomAnyMoreWhenTheAnswerComes(t *testing.T) {
 				mesh.auditLog.mu.Lock()
 				defer mesh.auditLog.mu.Unlock()
 				if res.StatusCode != want || !slices.Contains(mesh.auditLog.gaps, "billing exhausted") {
-					t.Errorf("%d, gaps: %v", res.StatusCode, mesh.auditLog.gaps)
+					t.Errorf("status = %d with the audit gaps %v, want %v and the gap \"billing exhausted\"",
+						res.StatusCode, mesh.auditLog.gaps, want)
 				}
 				return true
 			})

@@ -31,8 +31,8 @@ func TestEachRefusalIsEitherRecordedOrCounted(t *testing.T) {
 				before, r := total(), mesh.request(method, host, "/x", nil)
 				r.Header = header.Clone()
 				if res := mesh.do(r); res.StatusCode == http.StatusOK || total()-before != 1 {
-					t.Errorf("%s, %s %s: status %d, and %d records and counts", name, method, host, res.StatusCode,
-						total()-before)
+					t.Errorf("%s, %s %s: status = %d, with %d records and counts in total; want a refusal that is recorded or counted exactly once",
+						name, method, host, res.StatusCode, total()-before)
 				}
 			}
 		}

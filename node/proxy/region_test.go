@@ -155,7 +155,8 @@ func TestAnotherRegionGetsTheRequestAsTheUserSentIt(t *testing.T) {
 	echo := res.echo(t)
 	if echo.RequestURI != "/a/%7Eb?x=1;y=2&&z" || echo.Method != http.MethodPost || echo.BodyBytes != 12 ||
 		echo.Host != "billing.example.com" || echo.ServedBy != "us-east" {
-		t.Errorf("the application got %s", res.body)
+		t.Errorf("the application received %s, want the POST with its URI, host and 12-byte body unchanged, from us-east",
+			res.body)
 	}
 
 	for name, want := range map[string]string{
@@ -164,11 +165,11 @@ func TestAnotherRegionGetsTheRequestAsTheUserSentIt(t *testing.T) {
 		"User-Agent": "Go-http-client/1.1",
 	} {
 		if got := strings.Join(echo.Headers[name], "|"); got != want {
-			t.Errorf("%s: %q, want %q", name, got, want)
+			t.Errorf("header %s at the application = %q, want %q", name, got, want)
 		}
 	}
 	if got := res.Header["X-Iapmesh-Region"]; len(got) != 1 || got[0] != "us-east" {
-		t.Errorf("the answer is of region %q", got)
+		t.Errorf("X-Iapmesh-Region of the response = %q, want only us-east", got)
 	}
 
 	records := mesh.kind(audit.KindDecision, 2)
@@ -180,11 +181,12 @@ func TestAnotherRegionGetsTheRequestAsTheUserSentIt(t *testing.T) {
 	if first.Region != "eu-west" || first.Destination != "node://us" || second.Region != "us-east" ||
 		second.Detail["from_node"] != "eu" || second.Destination != mesh.app.URL || first.RequestID != second.RequestID ||
 		second.SourceIP != "192.0.2.7" || first.SourceIP != second.SourceIP || second.Decision != audit.Allow {
-		t.Errorf("records:\n%+v\n%+v", first, second)
+		t.Errorf("decision records =\n%+v\n%+v\nwant eu-west relaying to node://us, and us-east allowing the same request ID and client address",
+			first, second)
 	}
 
 	if got := mesh.get("prefix.example.com", "/outside/x", nil).echo(t).RequestURI; got != "/inside/x" {
-		t.Errorf("upstream_path: the application got %s", got)
+		t.Errorf("with upstream_path, the application received %s, want /inside/x", got)
 	}
 }
 
@@ -227,7 +229,7 @@ allow: [{groups: [okta/finance]}]
 		r := mesh.request(http.MethodPut, "billing.example.com", "/upload?progress=100000", mesh.ana())
 		r.Body, r.ContentLength = io.NopCloser(io.LimitReader(&zeros{after: -1}, 3<<20)), -1
 		if res := mesh.do(r); !strings.Contains(res.body, `"bytes":3145728,"done":true`) {
-			t.Errorf("%d %.300s", res.StatusCode, res.body)
+			t.Errorf("upload response = %d %.300s, want all 3 MiB received", res.StatusCode, res.body)
 		}
 	})
 
@@ -248,7 +250,7 @@ allow: [{groups: [okta/finance]}]
 			t.Fatal(err)
 		}
 		if _, got, err := ws.Read(t.Context()); string(got) != "hello" || err != nil {
-			t.Errorf("%q: %v", got, err)
+			t.Errorf("WebSocket echo = %q (error %v), want \"hello\"", got, err)
 		}
 	})
 	t.Run("TCP", func(t *testing.T) {
@@ -259,7 +261,7 @@ allow: [{groups: [okta/finance]}]
 		go func() { _, _ = io.WriteString(user, "hello") }()
 		got := make([]byte, 5)
 		if _, err := io.ReadFull(user, got); string(got) != "hello" || err != nil {
-			t.Errorf("%q: %v", got, err)
+			t.Errorf("TCP echo = %q (error %v), want \"hello\"", got, err)
 		}
 	})
 }
@@ -324,12 +326,13 @@ editors: {groups: [okta/shop], hosts: [shop.example.net]}
 				res := mesh.do(r)
 				if tc.want == "" {
 					if res.StatusCode != http.StatusBadGateway || res.code() != "upstream_unreachable" {
-						t.Fatalf("%d %s", res.StatusCode, res.body)
+						t.Fatalf("response = %d %s, want 502 \"upstream_unreachable\"", res.StatusCode, res.body)
 					}
 					continue
 				}
 				if e := res.echo(t); e.ServedBy != tc.want || e.BodyBytes != 12 {
-					t.Fatalf("by %q, %d bytes", e.ServedBy, e.BodyBytes)
+					t.Fatalf("the request was served through the region %q with a body of %d bytes, want %q and 12",
+						e.ServedBy, e.BodyBytes, tc.want)
 				}
 			}
 		})
@@ -351,7 +354,7 @@ func TestANodeThatCannotBeReachedIsReportedOnce(t *testing.T) {
 	mesh.passed.Store(int64(time.Minute))
 	if got := mesh.near.FailingUpstreams(); len(got) != 1 || got[0].Route != "billing" || got[0].Upstream != "node://us-2" ||
 		!strings.Contains(got[0].Err.Error(), "us-2 is down") {
-		t.Errorf("reported: %v", got)
+		t.Errorf("failing upstreams = %v, want only node://us-2 on the route billing, with its dial error", got)
 	}
 }
 
@@ -369,13 +372,15 @@ func TestTheUserGetsTheAnswerOfTheOtherRegion(t *testing.T) {
 		script.Header.Get("X-Iapmesh-Region") != "us-east" || script.code() != "unauthenticated" ||
 		!strings.Contains(strings.Join(script.Header["Www-Authenticate"], " "), "https://billing.example.com/.iapmesh/sign_in") ||
 		!strings.Contains(script.body, `"request_id":"`+script.Header.Get("X-Request-Id")) {
-		t.Errorf("a script gets %d %v %s", script.StatusCode, script.Header, script.body)
+		t.Errorf("response to a script = %d %v %s, want us-east's 401 \"unauthenticated\" with a sign-in URL and the request ID",
+			script.StatusCode, script.Header, script.body)
 	}
 
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookie)
 	r.Header.Set("Accept", browser)
 	if page := mesh.do(r); page.StatusCode != http.StatusFound || page.Header.Get("X-Begun-For") != "billing" {
-		t.Errorf("a person gets %d %v", page.StatusCode, page.Header)
+		t.Errorf("response to a browser = %d %v, want a 302 that begins a sign-in for billing",
+			page.StatusCode, page.Header)
 	}
 
 	mesh.ahead.Store(nil)
@@ -383,7 +388,8 @@ func TestTheUserGetsTheAnswerOfTheOtherRegion(t *testing.T) {
 	r = mesh.request(http.MethodGet, "billing.example.com", "/", cookies[0])
 	r.AddCookie(cookies[1])
 	if res := mesh.do(r); res.StatusCode != http.StatusOK || strings.Count(fmt.Sprint(res.Header["Set-Cookie"]), next) != 1 {
-		t.Errorf("a token is renewed: %d %v", res.StatusCode, res.Header["Set-Cookie"])
+		t.Errorf("response to a renewable token = %d with Set-Cookie %v, want 200 and the new token exactly once",
+			res.StatusCode, res.Header["Set-Cookie"])
 	}
 }
 
@@ -425,11 +431,11 @@ func TestANodeIsBelievedOnlyAboutTheClient(t *testing.T) {
 
 		res, err := client.RoundTrip(r)
 		if err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: the relayed request failed: %v", name, err)
 		}
 		res.Body.Close()
 		if res.StatusCode != tc.want {
-			t.Errorf("%s: %d, want %d", name, res.StatusCode, tc.want)
+			t.Errorf("%s: status = %d, want %d", name, res.StatusCode, tc.want)
 		}
 	}
 }
@@ -458,7 +464,8 @@ func TestANodeReachesOnlyItsOwnRoutesInAnotherRegion(t *testing.T) {
 		}
 		res.Body.Close()
 		if res.StatusCode != want {
-			t.Errorf("a node for %q gets %d, want %d", selector, res.StatusCode, want)
+			t.Errorf("request relayed by a node with the route selector %q: status = %d, want %d",
+				selector, res.StatusCode, want)
 		}
 	}
 }
@@ -508,7 +515,7 @@ allow: [{anyone: true}]
 		r.Body, r.ContentLength = io.NopCloser(io.LimitReader(&zeros{after: -1}, 60<<10)), 60<<10
 		res, err := mesh.server.Client().Transport.RoundTrip(r)
 		if err != nil {
-			t.Fatalf("request %d: %v", i, err)
+			t.Fatalf("request %d alongside the stalled uploads failed: %v", i, err)
 		}
 		res.Body.Close()
 	}
@@ -542,7 +549,7 @@ allow: [{services: [invoicer]}]
 		res := httptest.NewRecorder()
 		mesh.server.Config.Handler.ServeHTTP(res, r)
 		if res.Code != want {
-			t.Errorf("%s: %d %s", host, res.Code, res.Body)
+			t.Errorf("%s: response = %d %s, want status %v", host, res.Code, res.Body, want)
 		}
 	}
 }
@@ -567,12 +574,13 @@ allow: [{anyone: true}]
 
 	first := mesh.get("chat.example.com", "/", nil)
 	if len(first.Cookies()) != 1 {
-		t.Fatalf("cookies: %v", first.Header["Set-Cookie"])
+		t.Fatalf("Set-Cookie = %v, want one affinity cookie", first.Header["Set-Cookie"])
 	}
 	for range 20 {
 		if next := mesh.get("chat.example.com", "/", first.Cookies()[0]); next.body != first.body ||
 			len(next.Cookies()) != 0 {
-			t.Fatalf("%s, not %s; cookies: %v", next.body, first.body, next.Header["Set-Cookie"])
+			t.Fatalf("the request went to instance %s, want %s; Set-Cookie = %v, want none",
+				next.body, first.body, next.Header["Set-Cookie"])
 		}
 	}
 }

@@ -24,19 +24,19 @@ func TestChunkedRequestClosesOnlyAUsersConnection(t *testing.T) {
 		r.Header.Set("X-Iapmesh-Relay", strings.Repeat("0a", 16)+" 192.0.2.1:5")
 		res, err := over.RoundTrip(r)
 		if err != nil || res.StatusCode != status {
-			t.Fatal(res, err)
+			t.Fatalf("got response %v and error %v, want status %v", res, err, status)
 		}
 		res.Body.Close()
 		return res.Close
 	}
 
 	if closes(node, httptest.NewRequest(http.MethodPost, "http://prefix.example.com/outside/", nil), http.StatusOK) {
-		t.Error("another proxy's connection is closed")
+		t.Error("a chunked request closed the connection from another proxy, want it kept open")
 	}
 	if !closes(node, httptest.NewRequest(http.MethodPost, "http://unknown.example.com/", nil), http.StatusNotFound) {
-		t.Error("a refusal waits for the rest of the body")
+		t.Error("a refused chunked request kept the connection open, want it closed instead of waiting for the rest of the body")
 	}
 	if !closes(mesh.server.Client().Transport, mesh.request(http.MethodPost, "prefix.example.com", "/outside/", nil), http.StatusOK) {
-		t.Error("a user's connection stays open")
+		t.Error("a chunked request kept the user's connection open, want it closed")
 	}
 }

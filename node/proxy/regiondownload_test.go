@@ -40,10 +40,10 @@ func TestSlowDownloadsFromAnotherRegionAreShed(t *testing.T) {
 		})
 	})
 	if refusal := mesh.post(ctx, uploadKind{route: "other"}, nil); refusal != "" {
-		t.Errorf("another route got %q", refusal)
+		t.Errorf("a request to another route was refused with %q, want it served", refusal)
 	}
 	if got := warningTexts(mesh.front); !strings.Contains(got, "slow clients") {
-		t.Errorf("warnings: %q", got)
+		t.Errorf("warnings = %q, want one about slow clients", got)
 	}
 
 	cancel()

@@ -43,7 +43,7 @@ func TestManyRequestsToAnotherRegionAtOnce(t *testing.T) {
 				return
 			}
 			if res.Body.Close(); res.StatusCode != http.StatusOK {
-				t.Errorf("%d", res.StatusCode)
+				t.Errorf("status of a concurrent request = %d, want 200", res.StatusCode)
 			}
 		})
 	}
@@ -72,7 +72,7 @@ func TestNoRequestFailsWhenANodeOfTheOtherRegionStops(t *testing.T) {
 					return
 				}
 				if res.Body.Close(); res.StatusCode != http.StatusOK {
-					t.Errorf("%d", res.StatusCode)
+					t.Errorf("status of a request while a far node stops = %d, want 200", res.StatusCode)
 				}
 			}
 		})

@@ -26,7 +26,8 @@ func TestExpiredPingDiscardsThePipelinedRequest(t *testing.T) {
 
 		got := string(responses)
 		if !strings.Contains(got, "X-Iapmesh-Clock: ") || strings.Contains(got, "200 OK") != wantServed {
-			t.Errorf("ping with %s left:\n%s", left, got)
+			t.Errorf("after a ping with %s left until its expiry, want X-Iapmesh-Clock, and the pipelined request served = %v; responses:\n%s",
+				left, wantServed, got)
 		}
 	}
 }

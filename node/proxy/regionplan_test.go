@@ -32,7 +32,7 @@ func TestSilentProxiesGetNoRequestsAndHaveNoSeries(t *testing.T) {
 	series := func() (names []string) {
 		t.Helper()
 		if res := mesh.get("prefix.example.com", "/outside/", nil); res.StatusCode != http.StatusOK {
-			t.Fatal(res.Status)
+			t.Fatalf("status = %s, want 200", res.Status)
 		}
 
 		families, err := registry.Gather()
@@ -55,7 +55,8 @@ func TestSilentProxiesGetNoRequestsAndHaveNoSeries(t *testing.T) {
 	}{{true, []string{"node://us"}}, {false, []string{"node://old", "node://us"}}, {true, []string{"node://us"}}} {
 		mesh.commit(func(c *keyring.Contents) { c.Nodes["old"] = farProxy("old", "us-east", step.silent) })
 		if got := series(); !slices.Equal(got, step.want) {
-			t.Errorf("silent: %t: series %v", step.silent, got)
+			t.Errorf("node \"old\" is silent = %t: upstreams in iapmesh_upstream_healthy = %v, want %v",
+				step.silent, got, step.want)
 		}
 	}
 }
@@ -103,11 +104,11 @@ func TestAPlanStaysWhenProxiesComeAndGo(t *testing.T) {
 		delete(c.Nodes, "us")
 	})
 	if mesh.near.PlanFor(view) != first {
-		t.Error("the plan was made anew")
+		t.Error("PlanFor rebuilt the plan after proxies changed, want the same plan")
 	}
 
 	mesh.near.PlanFor(older) // as a late request with an older view would
 	if got := mesh.near.Targets(); len(got) != 1 || got[0].Config.Node != "us-2" {
-		t.Errorf("targets: %+v", got)
+		t.Errorf("targets = %+v, want only the node us-2", got)
 	}
 }

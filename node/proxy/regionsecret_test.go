@@ -43,10 +43,10 @@ secret_headers: {X-Token: orders}
 		res := mesh.get("orders.example.com", "/", nil)
 		if want == "" {
 			if res.code() != "no_secret" {
-				t.Errorf("with %v: %d %s", values, res.StatusCode, res.body)
+				t.Errorf("with the secrets %v: response = %d %s, want the code \"no_secret\"", values, res.StatusCode, res.body)
 			}
 		} else if got := http.Header(res.echo(t).Headers).Get("X-Token"); got != want {
-			t.Errorf("with %v the application got %q, want %q", values, got, want)
+			t.Errorf("with the secrets %v: X-Token at the application = %q, want %q", values, got, want)
 		}
 	}
 }
@@ -73,10 +73,11 @@ upstreams: [{url: http://APP, region: us-east, weight: 100}, {url: http://APP, r
 			res := mesh.do(r)
 			if tc.want == "" {
 				if res.StatusCode == http.StatusOK {
-					t.Errorf("the application got %s", res.body)
+					t.Errorf("the request was forwarded without a usable secret, want it refused; the application received %s",
+						res.body)
 				}
 			} else if got := http.Header(res.echo(t).Headers).Get("Impersonate-User"); got != tc.want {
-				t.Errorf("the application got %q", got)
+				t.Errorf("Impersonate-User at the application = %q, want %q", got, tc.want)
 			}
 		})
 	}

@@ -60,14 +60,15 @@ func TestAnInterimAnswerHasItsOwnHeaders(t *testing.T) {
 	defer res.Body.Close()
 
 	if diff := cmp.Diff(http.Header{"Link": {"</a>"}}, early); diff != "" {
-		t.Errorf("the interim answer (-want +got):\n%s", diff)
+		t.Errorf("headers of the 103 response (-want +got):\n%s", diff)
 	}
 	if !res.Close || res.Header.Get("Link") != "" {
-		t.Errorf("the final answer keeps the connection: %v, %v", !res.Close, res.Header)
+		t.Errorf("the final response has keep-alive = %v and headers %v, want Connection: close and no Link",
+			!res.Close, res.Header)
 	}
 
 	if status, _ := mesh.raw("GET / HTTP/1.0\r\nHost: open.example.com\r\n\r\n"); status != http.StatusOK {
-		t.Errorf("HTTP/1.0 gets %d", status)
+		t.Errorf("status for an HTTP/1.0 client = %d, want 200", status)
 	}
 }
 
@@ -111,7 +112,8 @@ func TestNobodyGuessesTheTypeOfAnAnswer(t *testing.T) {
 			"X-Content-Type-Options: nosniff\r\nContent-Length: 17\r\n\r\n<script></script>")})
 		if res := mesh.get("open.example.com", "/", nil); res.body != "<script></script>" ||
 			res.Header["Content-Type"] != nil {
-			t.Errorf("%s: %q %v", res.Proto, res.body, res.Header)
+			t.Errorf("%s: response = %q with headers %v, want the body unchanged and no Content-Type",
+				res.Proto, res.body, res.Header)
 		}
 	}
 }
@@ -122,7 +124,7 @@ func TestATrailerMayHaveTheNameOfAHeader(t *testing.T) {
 		"X-Sum: 0\r\n\r\n2\r\nok\r\n0\r\nX-Sum: 1\r\n\r\n")})
 	res := mesh.get("open.example.com", "/", nil)
 	if diff := cmp.Diff(http.Header{"X-Sum": {"1"}}, res.Trailer); diff != "" || res.Header.Get("X-Sum") != "0" {
-		t.Errorf("header %v, trailer (-want +got):\n%s", res.Header, diff)
+		t.Errorf("response headers = %v, want X-Sum: 0; trailer (-want +got):\n%s", res.Header, diff)
 	}
 }
 
@@ -130,7 +132,7 @@ func TestAStatusThatHTTPDoesNotHaveIsNoAnswer(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: says(t, "HTTP/1.1 099 Odd\r\nContent-Length: 0\r\n\r\n")})
 	if res := mesh.get("open.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("response = %d %s, want 502", res.StatusCode, res.body)
 	}
 }
 
@@ -169,6 +171,6 @@ func TestAnApplicationGetsWhatAWebSocketSentEarly(t *testing.T) {
 	}
 	got := make([]byte, 5)
 	if _, err := io.ReadFull(in, got); err != nil || string(got) != "early" {
-		t.Errorf("%d %q, %v", res.StatusCode, got, err)
+		t.Errorf("after status %d, the echo = %q (error %v), want \"early\"", res.StatusCode, got, err)
 	}
 }

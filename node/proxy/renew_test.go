@@ -99,12 +99,12 @@ func TestATokenIsRenewedWithoutTheUserNoticing(t *testing.T) {
 
 			res := mesh.do(r)
 			if res.StatusCode != tc.want {
-				t.Fatalf("%d %s, want %d", res.StatusCode, res.body, tc.want)
+				t.Fatalf("status = %d (body %s), want %d", res.StatusCode, res.body, tc.want)
 			}
 
 			set := strings.Join(res.Header["Set-Cookie"], "\n")
 			if got := next != "" && strings.Contains(set, next); got != tc.cookie || !tc.cookie && set != "" {
-				t.Errorf("Set-Cookie %q, want a new token: %v", set, tc.cookie)
+				t.Errorf("Set-Cookie = %q, want a new token: %v (and no cookie otherwise)", set, tc.cookie)
 			}
 		})
 	}
@@ -121,7 +121,8 @@ func TestARevokedSessionIsNotRenewed(t *testing.T) {
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookies[0])
 	r.AddCookie(cookies[1])
 	if res := mesh.do(r); res.StatusCode != http.StatusUnauthorized || res.Header.Get("Set-Cookie") != "" {
-		t.Errorf("%d, Set-Cookie %q", res.StatusCode, res.Header.Get("Set-Cookie"))
+		t.Errorf("revoked session: status %d, Set-Cookie %q; want 401 and no cookie",
+			res.StatusCode, res.Header.Get("Set-Cookie"))
 	}
 }
 
@@ -135,14 +136,16 @@ func TestWhoMustSignInAgainIsToldHow(t *testing.T) {
 	if script.StatusCode != http.StatusUnauthorized || !strings.Contains(script.Header.Get("WWW-Authenticate"),
 		`form-action="https://billing.example.com/.iapmesh/sign_in"`) ||
 		!strings.Contains(script.body, `"sign_in":"https://billing.example.com/.iapmesh/sign_in"`) {
-		t.Errorf("a script gets %d %v %s", script.StatusCode, script.Header, script.body)
+		t.Errorf("response to a script: status %d, headers %v, body %s; want 401 with the sign-in URL in WWW-Authenticate and in the body",
+			script.StatusCode, script.Header, script.body)
 	}
 
 	form := mesh.request(http.MethodPost, "billing.example.com", "/save", nil)
 	form.Header.Set("Accept", browser)
 	if page := mesh.do(form); page.StatusCode != http.StatusUnauthorized ||
 		!strings.Contains(page.body, `target="_blank"`) {
-		t.Errorf("a form gets %d %s", page.StatusCode, page.body)
+		t.Errorf("response to a form: status %d, body %s; want 401 with a link that opens a new tab",
+			page.StatusCode, page.body)
 	}
 }
 
@@ -164,7 +167,8 @@ func TestUncheckedSessionIsNotReportedAsEnded(t *testing.T) {
 			retryable := res.Header.Get("Retry-After") != ""
 			if res.StatusCode != want || retryable != (want == http.StatusServiceUnavailable) ||
 				!strings.Contains(res.body, "cannot be checked") || res.Header.Get("Set-Cookie") != "" {
-				t.Errorf("%s after %s: %d %v %s", client, outage, res.StatusCode, res.Header, res.body)
+				t.Errorf("%s after an outage of %s: status %d, headers %v, body %s; want %d with \"cannot be checked\", no cookie, and Retry-After only with 503",
+					client, outage, res.StatusCode, res.Header, res.body, want)
 			}
 		}
 
@@ -188,7 +192,7 @@ func TestUncheckedSessionIsNotReportedAsEnded(t *testing.T) {
 		check("nginx", mesh.ask(byURL(http.MethodGet, host, "/"), nil, withCookies))
 		check("Traefik", mesh.ask(byParts(http.MethodGet, host, "/"), nil, withCookies))
 		if res := mesh.ask(byParts(http.MethodGet, "logs.example.com", "/"), nil, withCookies); res.StatusCode/100 != 2 {
-			t.Errorf("a public route after %s: status %d", outage, res.StatusCode)
+			t.Errorf("public route after an outage of %s: status %d, want 2xx", outage, res.StatusCode)
 		}
 
 		mesh, cookies = start(true)

@@ -67,19 +67,20 @@ func TestTrustedFormIsPostedAgain(t *testing.T) {
 		res := mesh.postForm(address, "", samlForm, nil)
 		form := `<form method="post">` + "\n" + `<input type="hidden" name="SAMLResponse" value="secret+">`
 		if res.code() != "repost" || !strings.Contains(res.body, form) {
-			t.Fatalf("%s: %s: %s", address, res.code(), res.body)
+			t.Fatalf("%s: response code %q, body %s; want repost with the original form", address, res.code(), res.body)
 		}
 		h := res.Header
 		if !strings.Contains(h.Get("Content-Security-Policy"), "frame-ancestors 'none'") ||
 			h.Get("Cache-Control") != "no-store" || strings.Contains(h.Get("Www-Authenticate"), "Basic") {
-			t.Errorf("%s: %v", address, h)
+			t.Errorf("%s: response headers = %v, want frame-ancestors 'none', Cache-Control no-store and no Basic challenge",
+				address, h)
 		}
 
 		host, _, _ := strings.Cut(address, "/")
 		own := "Sec-Fetch-Site: same-origin\nOrigin: https://" + host
 		got := mesh.postForm(address, own, samlForm, mesh.ana()).echo(t)
 		if got.BodyBytes != int64(len(samlForm)) {
-			t.Errorf("%s: the application got %d bytes", address, got.BodyBytes)
+			t.Errorf("%s: the application got %d bytes, want %d", address, got.BodyBytes, len(samlForm))
 		}
 	}
 
@@ -88,7 +89,7 @@ func TestTrustedFormIsPostedAgain(t *testing.T) {
 	record := mesh.refused.records[0]
 	if record.Route != "wiki" || !strings.Contains(record.Reason, "https://sso.example.org") ||
 		strings.Contains(fmt.Sprint(record), "secret") {
-		t.Errorf("recorded %+v", record)
+		t.Errorf("audit record = %+v, want route wiki, the origin in the reason, and no form values", record)
 	}
 }
 
@@ -125,7 +126,8 @@ func TestOnlyTrustedFormsArePostedAgain(t *testing.T) {
 		res := mesh.postForm(tc.address, tc.headers, samlForm, nil)
 		if res.code() != tc.code || !strings.Contains(html.UnescapeString(res.body), tc.text) ||
 			strings.Contains(res.body, "secret") != (tc.code == "repost") {
-			t.Errorf("%s: %d %q, want %q with %q", name, res.StatusCode, res.code(), tc.code, tc.text)
+			t.Errorf("%s: status %d, code %q; want code %q with %q in the body, and the form values only in a repost",
+				name, res.StatusCode, res.code(), tc.code, tc.text)
 		}
 	}
 }
@@ -141,7 +143,8 @@ func TestSecondPostWithoutSessionOffersSignIn(t *testing.T) {
 		host, _, _ := strings.Cut(address, "/")
 		res := mesh.postForm(address, "Sec-Fetch-Site: same-origin\nOrigin: https://"+host, samlForm, nil)
 		if res.code() != "unauthenticated" || !strings.Contains(res.body, link) {
-			t.Errorf("%s: %s: %s", address, res.code(), res.body)
+			t.Errorf("%s: response code %q, body %s; want unauthenticated with the link %s",
+				address, res.code(), res.body, link)
 		}
 	}
 }
@@ -152,13 +155,13 @@ func TestFormSizes(t *testing.T) {
 	value := strings.Repeat("x", 1<<20-2)
 	for range 10 { // more forms than one source address may have in flight at once
 		if res := mesh.postForm("wiki.example.com/acs", "", "a="+value, nil); !strings.Contains(res.body, value) {
-			t.Fatalf("a form of 1 MiB gets %d %s", res.StatusCode, res.code())
+			t.Fatalf("form of 1 MiB: status %d, code %q; want a page that contains the form", res.StatusCode, res.code())
 		}
 	}
 
 	res := mesh.postForm("wiki.example.com/acs", "", "ab="+value, nil)
 	if res.StatusCode != http.StatusRequestEntityTooLarge || !strings.Contains(res.body, "1 MiB") {
-		t.Errorf("a larger form gets %d %s", res.StatusCode, res.code())
+		t.Errorf("form larger than 1 MiB: status %d, code %q; want 413 that names the limit", res.StatusCode, res.code())
 	}
 }
 
@@ -192,7 +195,7 @@ func TestWaitingFormsAreLimited(t *testing.T) {
 			want = http.StatusServiceUnavailable
 		}
 		if status, _ := mesh.beginForm("wiki.example.com"); status != want {
-			t.Fatalf("form %d gets %d, want %d", i+1, status, want)
+			t.Fatalf("status of pending form %d = %d, want %d", i+1, status, want)
 		}
 	}
 
@@ -210,7 +213,7 @@ func TestSlowFormTimesOut(t *testing.T) {
 	}
 	defer res.Body.Close()
 	if res.StatusCode != http.StatusRequestTimeout {
-		t.Errorf("got %s", res.Status)
+		t.Errorf("status of a form whose body never arrives = %s, want 408", res.Status)
 	}
 }
 
@@ -228,18 +231,19 @@ func TestFormBehindIngressIsRefused(t *testing.T) {
 	for _, describe := range []func(method, host, uri string) map[string]string{byURL, byParts} {
 		res := mesh.ask(describe(http.MethodPost, "wiki.example.com", "/acs"), nil, headers)
 		if res.StatusCode != http.StatusForbidden || !strings.Contains(res.body, "behind an ingress") {
-			t.Errorf("got %d: %s", res.StatusCode, res.body)
+			t.Errorf("form behind an ingress: status %d, body %s; want 403 with \"behind an ingress\"",
+				res.StatusCode, res.body)
 		}
 		res = mesh.ask(describe(http.MethodPost, "wiki.example.com", "/public"), nil, headers)
 		if res.StatusCode != http.StatusOK {
-			t.Errorf("a public path gets %d", res.StatusCode)
+			t.Errorf("status of a public path = %d, want 200", res.StatusCode)
 		}
 	}
 
 	answer := mesh.envoyAsks(http.MethodPost, "wiki.example.com", "/acs", true, lines...)
 	body := answer.GetDeniedResponse().GetBody()
 	if status(answer) != http.StatusForbidden || !strings.Contains(body, "behind an ingress") {
-		t.Errorf("Envoy gets %d: %s", status(answer), body)
+		t.Errorf("form behind Envoy: status %d, body %s; want 403 with \"behind an ingress\"", status(answer), body)
 	}
 }
 
@@ -248,12 +252,12 @@ func TestFormForAnotherRegionIsPostedAgain(t *testing.T) {
 	routes := strings.ReplaceAll(repostRoutes(), `"http://APP"`, `"http://APP", region: us-east`)
 	mesh := newFarMesh(t, options{routes: routes}, "us")
 	if res := mesh.postForm("wiki.example.com/acs", "", samlForm, nil); res.code() != "repost" {
-		t.Fatalf("got %d %s", res.StatusCode, res.code())
+		t.Fatalf("cross-site form: status %d, code %q; want repost", res.StatusCode, res.code())
 	}
 
 	own := "Sec-Fetch-Site: same-origin\nOrigin: https://wiki.example.com"
 	got := mesh.postForm("wiki.example.com/acs", own, samlForm, mesh.ana()).echo(t)
 	if got.ServedBy != "us-east" || got.BodyBytes != int64(len(samlForm)) {
-		t.Errorf("the application got %+v", got)
+		t.Errorf("the application got %+v, want the whole form served by us-east", got)
 	}
 }

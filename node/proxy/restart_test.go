@@ -90,7 +90,7 @@ func (c *oneConnection) head() *http.Response {
 	c.t.Helper()
 	res, err := http.ReadResponse(c.answers, nil)
 	if err != nil || res.StatusCode != http.StatusOK {
-		c.t.Fatalf("the request is lost: %v, %v", res, err)
+		c.t.Fatalf("read the response: got %v, error %v; want status 200", res, err)
 	}
 	return res
 }
@@ -100,7 +100,7 @@ func (c *oneConnection) finish(res *http.Response) (reusable bool) {
 	c.t.Helper()
 	defer res.Body.Close()
 	if _, err := io.Copy(io.Discard, res.Body); err != nil {
-		c.t.Fatalf("the answer is cut: %v", err)
+		c.t.Fatalf("read the response body: %v", err)
 	}
 	return !res.Close
 }
@@ -174,7 +174,7 @@ func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 		}
 		release()
 		if slow.finish(slow.head()) {
-			t.Error("the answer lets the client send another request")
+			t.Error("the slow response keeps its connection open, want Connection: close")
 		}
 	})
 }
@@ -226,7 +226,7 @@ func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 				}
 				if err != nil || res.StatusCode != http.StatusOK {
 					failed.Add(1)
-					t.Errorf("%v %v", res, err)
+					t.Errorf("POST during a restart: response %v, error %v; want status 200", res, err)
 				}
 				sent.Add(1)
 			}
@@ -235,7 +235,7 @@ func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 
 	for i := range 4 {
 		enough := sent.Load() + 100
-		mesh.eventually("requests are answered", func() bool { return sent.Load() > enough || failed.Load() > 0 })
+		mesh.eventually("100 more requests have been answered, or one has failed", func() bool { return sent.Load() > enough || failed.Load() > 0 })
 		if err := nodes[i%2].Load().stop(time.Nanosecond); err != nil { // shorter than any request
 			t.Error(err)
 		}

@@ -44,8 +44,8 @@ func TestAnApplicationGetsTheHostOfItsRoute(t *testing.T) {
 	} {
 		saw := mesh.get(host, "/", nil).echo(t)
 		if saw.Host != want || saw.Headers.Get("X-Forwarded-Host") != strings.ToLower(strings.TrimSuffix(host, ".")) {
-			t.Errorf("%s: the application saw Host %s, X-Forwarded-Host %s", host, saw.Host,
-				saw.Headers.Get("X-Forwarded-Host"))
+			t.Errorf("%s: the application saw Host %s and X-Forwarded-Host %s, want Host %s and the normalized request host",
+				host, saw.Host, saw.Headers.Get("X-Forwarded-Host"), want)
 		}
 	}
 }
@@ -134,7 +134,7 @@ func TestAnApplicationFindsItselfInDestination(t *testing.T) {
 		r.Header.Set("Destination", tc.to)
 		_, port, _ := strings.Cut(mesh.app.Listener.Addr().String(), ":")
 		if got := mesh.do(r).echo(t).Headers.Get("Destination"); got != strings.Replace(tc.want, "PORT", port, 1) {
-			t.Errorf("%s %s: the application saw %s", tc.method, tc.to, got)
+			t.Errorf("%s to %s: the application saw Destination %s, want %s", tc.method, tc.to, got, tc.want)
 		}
 	}
 }

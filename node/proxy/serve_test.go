@@ -104,19 +104,19 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 		"a.b.example.com": "first", "example.com": "first", "": "first", "evil.org": "first",
 	} {
 		if got := shown(name).Subject.CommonName; got != want {
-			t.Errorf("%q is shown %s, want %s", name, got, want)
+			t.Errorf("certificate for %q = %s, want %s", name, got, want)
 		}
 	}
 
 	before := shown("billing.example.com").SerialNumber
 	if err := c.Reload(); err != nil || shown("billing.example.com").SerialNumber != before {
-		t.Errorf("nothing changed: %v", err)
+		t.Errorf("Reload of unchanged files: error %v; want no error and the same certificate", err)
 	}
 
 	writePair(t, dir, "exact", "billing.example.com", "more.example.com")
 	if err := c.Reload(); err != nil || shown("billing.example.com").SerialNumber.Cmp(before) == 0 ||
 		shown("more.example.com").Subject.CommonName != "exact" {
-		t.Errorf("not reloaded: %v", err)
+		t.Errorf("Reload after the files changed: error %v; want no error and the new certificate for both names", err)
 	}
 
 	if err := os.WriteFile(files[2].KeyFile, []byte("half a key"), 0o600); err != nil {
@@ -124,14 +124,14 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 	}
 	before = shown("billing.example.com").SerialNumber
 	if err := c.Reload(); err == nil || shown("billing.example.com").SerialNumber.Cmp(before) != 0 {
-		t.Errorf("a key that cannot be used: %v", err)
+		t.Errorf("Reload with a corrupt key: error %v; want an error and the previous certificate", err)
 	}
 
 	if _, err := proxy.LoadCertificates(nil, nil, nil); err == nil {
-		t.Error("no certificates at all")
+		t.Error("LoadCertificates without any certificate succeeded, want an error")
 	}
 	if _, err := proxy.LoadCertificates(files, nil, nil); err == nil || !strings.Contains(err.Error(), "exact.key") {
-		t.Errorf("a key that cannot be used: %v", err)
+		t.Errorf("LoadCertificates with a corrupt key: got error %v, want one that names exact.key", err)
 	}
 }
 
@@ -224,7 +224,8 @@ func TestRunServesHTTPSUntilItIsStopped(t *testing.T) {
 		res.Body.Close()
 		if err != nil || res.StatusCode != 200 || res.ProtoMajor != version ||
 			!bytes.Contains(body, []byte(`"https"`)) {
-			t.Errorf("%s %d %s: %v", res.Proto, res.StatusCode, body, err)
+			t.Errorf("got %s %d, body %s, error %v; want HTTP/%d 200 with the scheme https in the body",
+				res.Proto, res.StatusCode, body, err, version)
 		}
 		transport.CloseIdleConnections()
 	}
@@ -232,7 +233,7 @@ func TestRunServesHTTPSUntilItIsStopped(t *testing.T) {
 	old := &tls.Config{InsecureSkipVerify: true, MaxVersion: tls.VersionTLS11}
 	if c, err := (&tls.Dialer{Config: old}).DialContext(t.Context(), "tcp", address); err == nil {
 		c.Close()
-		t.Error("TLS 1.1 is spoken")
+		t.Error("the TLS 1.1 handshake succeeded, want it refused")
 	}
 
 	if err := stop(0); err != nil {
@@ -255,10 +256,10 @@ func TestRunChecksUpstreams(t *testing.T) {
 	select {
 	case path := <-asked:
 		if path != "/healthz" {
-			t.Errorf("asked for %s", path)
+			t.Errorf("path of the health check = %s, want /healthz", path)
 		}
 	case <-time.After(patience):
-		t.Error("nobody asked")
+		t.Error("timed out waiting for a health check")
 	}
 
 	if err := stop(0); err != nil {
@@ -359,18 +360,18 @@ func TestStoppingEndsWebSockets(t *testing.T) {
 			mesh.ana().String()+"\r\n\r\n"); err != nil {
 		t.Fatal(err)
 	}
-	mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
+	mesh.eventually("the WebSocket is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
 
 	if err := stop(0); err != nil {
 		t.Error(err)
 	}
 	if open := mesh.live.Stats(nil).Streams; open != 0 {
-		t.Errorf("%d are open", open)
+		t.Errorf("open streams after the stop = %d, want 0", open)
 	}
 
 	goingAway := "\x88\x07\x03\xe9ended" // close code 1001 (going away), so that scripts reconnect
 	if got, err := io.ReadAll(c); err != nil || !bytes.HasSuffix(got, []byte(goingAway)) {
-		t.Errorf("it is closed without a reason: %q, %v", got, err)
+		t.Errorf("WebSocket data = %q, error %v; want it to end with a close frame with code 1001", got, err)
 	}
 }
 
@@ -463,7 +464,7 @@ func TestHTTP2RequestLines(t *testing.T) {
 			}
 
 			if got := mesh.h2(fields...); got != tc.want && !(tc.want == "reset" && (got == "400" || got == "closed")) {
-				t.Errorf("%s, want %s", got, tc.want)
+				t.Errorf("result of the request = %s, want %s", got, tc.want)
 			}
 		})
 	}
@@ -501,15 +502,15 @@ func TestMetricsAndRate(t *testing.T) {
 	serve("unknown.example.com")
 
 	if got := p.RPS(); got != 0 {
-		t.Errorf("a second that is not over: %v", got)
+		t.Errorf("RPS before the first second has ended = %v, want 0", got)
 	}
 	later.Add(int64(time.Second))
 	if got := p.RPS(); got != 2.2 {
-		t.Errorf("%v requests a second", got)
+		t.Errorf("RPS after one second = %v, want 2.2", got)
 	}
 	later.Add(int64(time.Minute))
 	if got := p.RPS(); got != 0 {
-		t.Errorf("a minute later: %v", got)
+		t.Errorf("RPS a minute later = %v, want 0", got)
 	}
 
 	families, err := registry.Gather()
@@ -538,12 +539,13 @@ func TestMetricsAndRate(t *testing.T) {
 	if counts["code=200 decision=allow route=open "] != 20 ||
 		counts["code=401 decision=none route=billing "] != 1 || counts["code=404 decision=none route= "] != 1 ||
 		counts["code=401 reason=unauthenticated "] != 1 || counts["code=404 reason=unknown_host "] != 1 {
-		t.Errorf("%v", counts)
+		t.Errorf("metrics = %v, want 20 allowed requests, one 401 (unauthenticated) and one 404 (unknown_host)", counts)
 	}
 
 	shown, err := certificates.GetCertificate(&tls.ClientHelloInfo{ServerName: "open.example.com"})
 	if err != nil || counts["host=open.example.com "] != float64(shown.Leaf.NotAfter.Unix()) {
-		t.Errorf("%v: the certificate expires at %v", err, counts["host=open.example.com "])
+		t.Errorf("certificate expiry metric = %v (GetCertificate error %v), want the certificate's NotAfter",
+			counts["host=open.example.com "], err)
 	}
 	want := shown.Leaf.NotAfter.Sub(shown.Leaf.NotBefore).Seconds()
 	if got := counts["lifetime host=open.example.com "]; got != want {
@@ -563,7 +565,7 @@ func TestAProxyWithoutItsPartsIsNotMade(t *testing.T) {
 	_, err := proxy.New(proxy.Config{Node: "eu", Verifier: session.NewVerifier(session.Config{})})
 	for _, field := range []string{"Region", "Views", "Live", "Issuer", "Spool", "Refusals", "SignIn"} {
 		if err == nil || !strings.Contains(err.Error(), field+" is required") {
-			t.Errorf("%s: %v", field, err)
+			t.Errorf("New without %s: got error %v, want it to say that the field is required", field, err)
 		}
 	}
 }

@@ -154,11 +154,12 @@ func TestApplicationsAndRecordsKnowAServiceLikeAUser(t *testing.T) {
 			e := s.call(http.MethodGet, host, authorization, nil).echo(t)
 			if e.Headers.Get("X-Forwarded-User") != "service/ci" || e.Headers.Get("X-Forwarded-Groups") != "service/builds" ||
 				strings.Count(e.Headers.Get("X-Iapmesh-Jwt-Assertion"), ".") != 2 || e.Headers.Get("Authorization") != "" {
-				t.Errorf("%s: the application got %v", name, e.Headers)
+				t.Errorf("%s token: the application got headers %v, want user service/ci, group service/builds, an assertion and no Authorization",
+					name, e.Headers)
 			}
 		}
 		if res := s.call(http.MethodPost, host, "Bearer "+token, nil); res.code() != "denied" {
-			t.Errorf("%s: a POST gets %d %s", name, res.StatusCode, res.body)
+			t.Errorf("%s token: POST got status %d, body %s; want the code denied", name, res.StatusCode, res.body)
 		}
 	}
 
@@ -166,7 +167,8 @@ func TestApplicationsAndRecordsKnowAServiceLikeAUser(t *testing.T) {
 		if r.Actor.Subject != "service/ci" || !strings.HasPrefix(r.Actor.SessionID, "service/") ||
 			r.Decision == "deny" && (!slices.Equal(r.Actor.Groups, []string{"service/builds"}) ||
 				!strings.HasSuffix(r.Reason, "shop#0 would allow it with method GET or HEAD or OPTIONS")) {
-			t.Errorf("recorded %+v", r)
+			t.Errorf("audit record = %+v, want subject service/ci, a service session and, if denied, the groups and the allowed methods",
+				r)
 		}
 	}
 }
@@ -217,15 +219,15 @@ func TestTokensOfServicesThatDoNotCount(t *testing.T) {
 			if tc.want == http.StatusForbidden {
 				r := s.kind("decision", 1)[0]
 				if said = r.Reason; r.Actor.Subject != "service/ci" {
-					t.Errorf("recorded %+v", r)
+					t.Errorf("audit record = %+v, want subject service/ci", r)
 				}
 			}
 
 			if res.StatusCode != tc.want || !strings.Contains(strings.ReplaceAll(said, `\`, ""), tc.reason) {
-				t.Errorf("%d, want %d because of %q: %s", res.StatusCode, tc.want, tc.reason, said)
+				t.Errorf("status %d, want %d with the reason %q; got reason %s", res.StatusCode, tc.want, tc.reason, said)
 			}
 			if strings.Contains(res.body, token) {
-				t.Error("the answer has the token")
+				t.Error("the response body contains the token, want it omitted")
 			}
 		})
 	}
@@ -262,7 +264,8 @@ func TestRefusedTokensAreAttributedToTheirSigner(t *testing.T) {
 
 		facts := auditfacts.Of(&record)
 		if (facts.CallerKey != "") != proven || (facts.Subject == "service/ci") != proven {
-			t.Errorf("%s: recorded key %q and caller %q", record.Reason, facts.CallerKey, facts.Subject)
+			t.Errorf("refusal %q: recorded key %q and caller %q, want them recorded: %v",
+				record.Reason, facts.CallerKey, facts.Subject, proven)
 		}
 	}
 }
@@ -287,12 +290,13 @@ allow: [{services: [ci]}]
 	}
 
 	if status := get(); status != http.StatusOK {
-		t.Errorf("by a key for all routes: %d", status)
+		t.Errorf("status of /admin.json with a key for all routes = %d, want 200", status)
 	}
 
 	s.editKey(func(k *keyring.Key) { k.RouteSelector = "shop" })
 	if status := get(); status != http.StatusForbidden {
-		t.Errorf("by a key for the shop: %d", status)
+		t.Errorf("status of /admin.json with a key limited to the route shop = %d, want 403 because the application may treat the path as /admin",
+			status)
 	}
 }
 
@@ -304,12 +308,12 @@ func TestATokenForTheApplicationReachesIt(t *testing.T) {
 
 	theirs := "Bearer " + s.issued("application.example", "shop")
 	if got := s.call(http.MethodPost, "shop.example.com", theirs, cookie).echo(t).Headers.Get("Authorization"); got != theirs {
-		t.Errorf("the application got %q", got)
+		t.Errorf("the application got Authorization %q, want the client's token unchanged", got)
 	}
 
 	ours := "Bearer " + s.issued("shop.example.com", "shop")
 	if res := s.call(http.MethodGet, "shop.example.com", ours, cookie); res.StatusCode != http.StatusBadRequest {
-		t.Errorf("a token and a cookie: %d", res.StatusCode)
+		t.Errorf("status with both a token for the mesh and a session cookie = %d, want 400", res.StatusCode)
 	}
 }
 
@@ -338,12 +342,12 @@ func TestAStreamOfAServiceEndsWithItsPermission(t *testing.T) {
 				t.Fatal(err)
 			}
 			if _, got, err := c.Read(t.Context()); err != nil || string(got) != "hello" {
-				t.Fatalf("%q: %v", got, err)
+				t.Fatalf("echo after an unrelated configuration change = %q, error %v; want \"hello\"", got, err)
 			}
 
 			end(s)
 			if _, _, err := c.Read(t.Context()); websocket.CloseStatus(err) != websocket.StatusPolicyViolation {
-				t.Errorf("the WebSocket was not closed for a violation of policy: %v", err)
+				t.Errorf("read after access was lost: got error %v, want a close with StatusPolicyViolation", err)
 			}
 		})
 	}
@@ -356,7 +360,7 @@ func TestAdminOnlyRuleOpensNoRouteAndDisplacesNoService(t *testing.T) {
 	want := func(what, authorization string, status int) {
 		t.Helper()
 		if res := s.call(http.MethodGet, "shop.example.com", authorization, nil); res.StatusCode != status {
-			t.Errorf("%s: %d %s, want %d", what, res.StatusCode, res.body, status)
+			t.Errorf("%s: status %d (body %s), want %d", what, res.StatusCode, res.body, status)
 		}
 	}
 

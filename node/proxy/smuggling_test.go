@@ -36,7 +36,7 @@ func TestIdentityTrailersOfTheClientNeverArrive(t *testing.T) {
 			}
 
 			if body := mesh.do(r).body; strings.Contains(body, "evil") || !strings.Contains(body, "X-Sum [kept]") {
-				t.Errorf("arrived: %s", body)
+				t.Errorf("trailers at the application = %s, want X-Sum kept and the forged values removed", body)
 			}
 		})
 	}
@@ -50,7 +50,7 @@ func TestNoSpaceEndsTheRequestLine(t *testing.T) {
 	r := mesh.request(http.MethodGet, "open.example.com", "/", nil)
 	r.URL.RawQuery = "a HTTP/1.0"
 	if res := mesh.do(r); res.StatusCode != http.StatusBadRequest {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("query with a space: status %d (body %s), want 400", res.StatusCode, res.body)
 	}
 }
 
@@ -74,7 +74,7 @@ func TestNothingButAWebSocketIsUpgraded(t *testing.T) {
 			status, body := mesh.raw("GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: Upgrade\r\nUpgrade: " +
 				to + "\r\nHTTP2-Settings: AAMAAABkAARAAAAAAAIAAAAA\r\n\r\n")
 			if status != http.StatusOK || strings.Contains(body, "Http2-Settings") {
-				t.Errorf("%d %s", status, body)
+				t.Errorf("status %d, headers at the application %s; want 200 without an upgrade or HTTP2-Settings", status, body)
 			}
 		})
 	}
@@ -113,7 +113,7 @@ func TestInterimAnswersCarryNothingOfTheMesh(t *testing.T) {
 	if dump, _ := httputil.DumpResponse(res, false); res.StatusCode != http.StatusEarlyHints ||
 		res.Header.Get("Link") == "" ||
 		res.Header.Get("X-Iapmesh-Response") != "" || res.Header.Get("Set-Cookie") != "" {
-		t.Errorf("%s", dump)
+		t.Errorf("interim response = %s, want 103 with Link and without X-Iapmesh-Response or Set-Cookie", dump)
 	}
 }
 
@@ -133,7 +133,7 @@ func TestABrokenBodyIsTheClients(t *testing.T) {
 		status, body := mesh.raw("POST / HTTP/1.1\r\nHost: open.example.com\r\nTransfer-Encoding: chunked\r\n\r\n" +
 			rest)
 		if status != http.StatusBadRequest {
-			t.Errorf("%s: %d %s", name, status, body)
+			t.Errorf("%s: status %d (body %s), want 400", name, status, body)
 		}
 	}
 }
@@ -167,7 +167,7 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 			}
 
 			if tc.want == http.StatusForbidden {
-				mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Requests == 1 })
+				mesh.eventually("the upload is in progress", func() bool { return mesh.live.Stats(nil).Requests == 1 })
 				mesh.revoke(sid)
 			}
 
@@ -177,14 +177,15 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 				t.Fatal(err)
 			}
 			if _, err := io.Copy(io.Discard, first.Body); err != nil || first.StatusCode != tc.want {
-				t.Fatalf("%d: %v", first.StatusCode, err)
+				t.Fatalf("first response: status %d, error %v; want %d", first.StatusCode, err, tc.want)
 			}
 
 			// The write may fail, because the proxy may have closed the connection already.
 			_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: open.example.com\r\n\r\n")
 			if second, err := http.ReadResponse(answers, nil); err == nil {
 				defer second.Body.Close()
-				t.Errorf("it was answered, with %d", second.StatusCode)
+				t.Errorf("the rest of the body was answered as a request with status %d, want the connection closed",
+					second.StatusCode)
 			}
 		})
 	}
@@ -237,10 +238,10 @@ func TestNothingFollowsARequestOfAmbiguousLength(t *testing.T) {
 			}
 
 			if status, err := next(); err != nil || status != tc.want {
-				t.Errorf("%d, %v, want %d", status, err, tc.want)
+				t.Errorf("first response: status %d, error %v; want %d", status, err, tc.want)
 			}
 			if status, err := next(); (err == nil) != tc.follows {
-				t.Errorf("what follows is answered with %d, %v", status, err)
+				t.Errorf("pipelined request: status %d, error %v; want it answered: %v", status, err, tc.follows)
 			}
 		})
 	}

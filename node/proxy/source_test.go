@@ -25,10 +25,10 @@ func TestClientIPIsWhatTrustedProxiesSay(t *testing.T) {
 	} {
 		r := &http.Request{RemoteAddr: tc.peer, Header: http.Header{"X-Forwarded-For": {tc.chain}}}
 		if got := proxy.ClientIP(r, mesh.views.Load()).String(); got != tc.want {
-			t.Errorf("%s: %s, want %s", name, got, tc.want)
+			t.Errorf("%s: ClientIP = %s, want %s", name, got, tc.want)
 		}
 		if got := proxy.ClientIP(r, nil).String(); got == "203.0.113.9" {
-			t.Errorf("%s: believed before there are settings", name)
+			t.Errorf("%s: ClientIP without settings returned the X-Forwarded-For address, want the header ignored", name)
 		}
 	}
 }
@@ -44,14 +44,14 @@ func TestEveryPathOfAHostForSignInIsItsOwn(t *testing.T) {
 		"/.iapmesh/callback": "sign-in: /.iapmesh/callback"} {
 		for _, host := range []string{"auth.example.com", "auth.example.org"} {
 			if res := mesh.get(host, path, mesh.ana()); res.body != want {
-				t.Errorf("%s%s: %d %s", host, path, res.StatusCode, res.body)
+				t.Errorf("%s%s: status %d, body %q; want body %q", host, path, res.StatusCode, res.body, want)
 			}
 		}
 	}
 
 	for _, path := range []string{"/a%41", "/%2e/x"} {
 		if res := mesh.get("auth.example.com", path, mesh.ana()); res.StatusCode < 400 {
-			t.Errorf("%s: %d %s", path, res.StatusCode, res.body)
+			t.Errorf("%s: status %d (body %s), want 400 or above", path, res.StatusCode, res.body)
 		}
 	}
 }

@@ -45,7 +45,7 @@ func TestNoSpellingOfAPathReachesWhatIsRefused(t *testing.T) {
 	for path, want := range map[string]int{"/admin": http.StatusOK, "/admin.js": http.StatusOK,
 		"/Admin": http.StatusForbidden} {
 		if got := mesh.get("site.example.com", path, admin).StatusCode; got != want {
-			t.Errorf("%s: an administrator got %d, want %d", path, got, want)
+			t.Errorf("%s: status for an administrator = %d, want %d", path, got, want)
 		}
 	}
 
@@ -66,10 +66,10 @@ func TestNoSpellingOfAPathReachesWhatIsRefused(t *testing.T) {
 		{"shop", "/orders/", no, ok}, {"shop", "/order%C5%BF", no, ok},
 	} {
 		if got := mesh.get(tc.host+".example.com", tc.path, staff).StatusCode; got != tc.staff {
-			t.Errorf("%s%s: staff got %d, want %d", tc.host, tc.path, got, tc.staff)
+			t.Errorf("%s%s: status for the group staff = %d, want %d", tc.host, tc.path, got, tc.staff)
 		}
 		if got := mesh.get(tc.host+".example.com", tc.path, others).StatusCode; got != tc.others {
-			t.Errorf("%s%s: others got %d, want %d", tc.host, tc.path, got, tc.others)
+			t.Errorf("%s%s: status for the group others = %d, want %d", tc.host, tc.path, got, tc.others)
 		}
 	}
 }
@@ -92,12 +92,13 @@ func TestARefusedSpellingIsExplainedAndRecorded(t *testing.T) {
 		res := mesh.get(tc.host, "/Admin/x", tc.cookie)
 		if res.StatusCode != http.StatusForbidden || res.code() != "other_spelling" ||
 			!strings.Contains(res.body, "exact_paths") {
-			t.Errorf("%s: %d %s", tc.host, res.StatusCode, res.body)
+			t.Errorf("%s: status %d, body %s; want 403 with the code other_spelling and a hint at exact_paths",
+				tc.host, res.StatusCode, res.body)
 		}
 
 		records := mesh.kind(audit.KindDecision, i+1)
 		if last := records[i]; last.Decision != audit.Deny || last.Path != "/Admin/x" || last.Reason != tc.reason {
-			t.Errorf("%s: %+v", tc.host, last)
+			t.Errorf("%s: audit record = %+v, want a denial of /Admin/x with the reason %q", tc.host, last, tc.reason)
 		}
 	}
 }
@@ -106,10 +107,10 @@ func TestARouteWhoseApplicationDistinguishesSpellingsGetsThem(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.Replace(siteYAML, "EXACT", "exact_paths: true", 1)})
 	if got := mesh.get("site.example.com", "/Admin", nil).StatusCode; got != http.StatusOK {
-		t.Errorf("/Admin: %d", got)
+		t.Errorf("status of /Admin = %d, want 200", got)
 	}
 	if got := mesh.get("site.example.com", "/admin", nil).StatusCode; got != http.StatusUnauthorized {
-		t.Errorf("/admin: %d", got)
+		t.Errorf("status of /admin = %d, want 401", got)
 	}
 }
 
@@ -137,7 +138,7 @@ func TestNothingIsMovedToWhereItsSenderMayNotWrite(t *testing.T) {
 			r.Header.Set("Destination", tc.to)
 		}
 		if res := mesh.do(r); res.StatusCode != tc.want {
-			t.Errorf("%s to %s: %d %s, want %d", tc.method, tc.to, res.StatusCode, res.body, tc.want)
+			t.Errorf("%s to %s: status %d (body %s), want %d", tc.method, tc.to, res.StatusCode, res.body, tc.want)
 		}
 	}
 }

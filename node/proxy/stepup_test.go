@@ -81,7 +81,8 @@ func TestRefusalOffersTheSignInThatWouldLiftIt(t *testing.T) {
 			res := mesh.asBrowser(tc.method, "billing.example.com", "Accept: "+browser, mesh.withFactor(2*time.Hour))
 			if res.StatusCode != http.StatusForbidden || res.Header.Get("X-Iapmesh-Response") != "denied" ||
 				strings.Contains(res.body, confirmButton) != (tc.want != nil) {
-				t.Fatalf("%s: %s", res.Status, res.body)
+				t.Fatalf("status %s, body %s; want 403 denied, with a step-up button only if a step-up would help",
+					res.Status, res.body)
 			}
 			wantAll(t, "the page", res.body, tc.want...)
 		})
@@ -116,19 +117,19 @@ func TestProgramsAreToldHowToStepUp(t *testing.T) {
 	res := mesh.asBrowser("GET", "billing.example.com", "Sec-Fetch-Mode: cors", mesh.ana())
 	if err := json.Unmarshal([]byte(res.body), &problem); err != nil ||
 		problem.StepUp != "https://billing.example.com/.iapmesh/sign_in?rd=%2F&step_up=mfa" {
-		t.Errorf("a script gets %s", res.body)
+		t.Errorf("response to a script = %s, want JSON with the step-up URL in step_up", res.body)
 	}
 
 	page := map[string]string{"Accept": browser}
 	res = mesh.ask(byURL("GET", "billing.example.com", "/x?y"), mesh.ana(), page)
 	if to := res.Header.Get("Location"); res.StatusCode != http.StatusForbidden ||
 		to != "/.iapmesh/step_up?rd=%2Fx%3Fy&step_up=mfa" {
-		t.Errorf("nginx gets %s and %q", res.Status, to)
+		t.Errorf("response to nginx: status %s, Location %q; want 403 and the step-up page", res.Status, to)
 	}
 
 	res = mesh.ask(byURL("GET", "billing.example.com", "/x?y"), mesh.ana(), nil)
 	if to := res.Header.Get("Location"); to != "" {
-		t.Errorf("nginx would redirect a script to %q", to)
+		t.Errorf("Location in the response to nginx for a script = %q, want none", to)
 	}
 
 	res = mesh.ask(byParts("GET", "billing.example.com", "/x?y"), mesh.ana(), page)
@@ -151,7 +152,7 @@ func TestGatewayPrintsTheCommandForAStepUp(t *testing.T) {
 	allow(freshFactor)
 	_, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, "postgres")
 	if err == nil || res == nil {
-		t.Fatalf("a connection without a second factor: %v", err)
+		t.Fatalf("dial without MFA: got error %v, want an HTTP refusal", err)
 	}
 	text, _ := io.ReadAll(res.Body) // an incomplete body fails the check below
 	wantAll(t, "the refusal of the tunnel", string(text), command)
@@ -198,21 +199,21 @@ func TestOpenConnectionOutlastsItsSecondFactor(t *testing.T) {
 	ahead.Store(int64(20 * time.Minute))
 	if _, res, _ := mesh.dial("db.example.com", mesh.port, cookie); res == nil ||
 		res.StatusCode != http.StatusForbidden {
-		t.Fatalf("a new connection with a factor of 70 minutes: %v", res)
+		t.Fatalf("new connection with MFA from 70 minutes ago: response %v, want status 403", res)
 	}
 
 	before := asked.Load()
-	mesh.eventually("it is decided again", func() bool { return asked.Load() > before+2 })
+	mesh.eventually("the open connection has been re-evaluated", func() bool { return asked.Load() > before+2 })
 	if err := ws.Write(t.Context(), websocket.MessageBinary, []byte("still here")); err != nil {
 		t.Fatal(err)
 	}
 	if data, end := readTunnel(t, ws, "still here"); end != "" {
-		t.Fatalf("the connection has ended with %q: %s", end, data)
+		t.Fatalf("the open connection was closed with %q (data %s), want it to stay open", end, data)
 	}
 
 	demand("30m") // the MFA was already 50 minutes old when the connection was opened
 	if _, end := readTunnel(t, ws, ""); end != "denied" {
-		t.Errorf("after a stricter rule, the connection ends with %q", end)
+		t.Errorf("close reason after a stricter rule = %q, want \"denied\"", end)
 	}
 }
 

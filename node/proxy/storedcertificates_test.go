@@ -175,6 +175,6 @@ func TestStoredCertificatesFollowTheViews(t *testing.T) {
 	store.settings.Certificates = nil
 	store.deliver(c, "eu")
 	if got := commonNameFor(c, "app.test"); got != "" {
-		t.Errorf("certificate = %q, although Settings no longer names it", got)
+		t.Errorf("certificate after its removal from Settings = %q, want none", got)
 	}
 }

@@ -39,7 +39,7 @@ func (mesh *testMesh) webSocket(cookie *http.Cookie) *websocket.Conn {
 		mesh.t.Fatal(err)
 	}
 	if res.Header.Get("X-Request-Id") == "" || res.Header.Get("X-Iapmesh-Region") != "eu-west" {
-		mesh.t.Errorf("%v", res.Header)
+		mesh.t.Errorf("handshake response headers = %v, want X-Request-Id and X-Iapmesh-Region eu-west", res.Header)
 	}
 	mesh.t.Cleanup(func() { c.CloseNow() })
 	return c
@@ -86,7 +86,7 @@ func TestWebSocketsPassAndEndWithTheirPermission(t *testing.T) {
 					t.Fatal(err)
 				}
 				if _, got, err := c.Read(t.Context()); err != nil || string(got) != message {
-					t.Fatalf("%q: %v", got, err)
+					t.Fatalf("echo = %q, error %v; want %q", got, err, message)
 				}
 			}
 
@@ -95,17 +95,17 @@ func TestWebSocketsPassAndEndWithTheirPermission(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), patience)
 			defer cancel()
 			if _, _, err := c.Read(ctx); websocket.CloseStatus(err) != websocket.StatusPolicyViolation {
-				t.Fatalf("the WebSocket was not closed for a violation of policy: %v", err)
+				t.Fatalf("read after access was lost: got error %v, want a close with StatusPolicyViolation", err)
 			}
 			if took := time.Since(start); took > cutWithin {
-				t.Errorf("cut after %s, want at most %s", took, cutWithin)
+				t.Errorf("the WebSocket was closed after %s, want at most %s", took, cutWithin)
 			}
 
 			o := mesh.kind("outcome", 1)[0]
 			if o.Status != http.StatusSwitchingProtocols || o.Reason == "" || o.BytesIn == 0 || o.BytesOut == 0 {
-				t.Errorf("outcome %+v", o)
+				t.Errorf("outcome record = %+v, want status 101, a reason, and bytes in both directions", o)
 			}
-			mesh.eventually("nothing is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
+			mesh.eventually("no stream or request is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
 		})
 	}
 }
@@ -124,7 +124,7 @@ func TestWebSocketsPassMessagesOfAllSizes(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, got, err := socket.Read(t.Context()); err != nil || !bytes.Equal(got, message) {
-			t.Fatalf("%d bytes: %d came back: %v", size, len(got), err)
+			t.Fatalf("echo of a message of %d bytes: got %d bytes, error %v; want the same message", size, len(got), err)
 		}
 	}
 }
@@ -181,13 +181,13 @@ func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 
 			if got := make([]byte, len(tc.sent)); len(got) > 0 {
 				if _, err := io.ReadFull(res.Body, got); err != nil || !bytes.Equal(got, tc.sent) {
-					t.Fatalf("what the application sent was changed: %v", err)
+					t.Fatalf("the frames received differ from those that the application sent (read error: %v)", err)
 				}
 			}
 
 			mesh.revoke(sid)
 			if then, _ := io.ReadAll(res.Body); !bytes.Equal(then, tc.then) {
-				t.Errorf("then came %q, want %q", then, tc.then)
+				t.Errorf("data after the revocation = %q, want %q", then, tc.then)
 			}
 		})
 	}
@@ -208,10 +208,10 @@ func TestAWebSocketWhoseClientIsStuckEnds(t *testing.T) {
 
 	cookie, sid := mesh.signInAs("okta/finance")
 	mesh.webSocket(cookie)
-	mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
+	mesh.eventually("the WebSocket is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
 
 	mesh.revoke(sid)
-	mesh.eventually("it is closed", func() bool { return mesh.live.Stats(nil).Streams == 0 })
+	mesh.eventually("the WebSocket is closed", func() bool { return mesh.live.Stats(nil).Streams == 0 })
 }
 
 func TestServerSentEventsStreamAndEnd(t *testing.T) {
@@ -236,7 +236,7 @@ func TestServerSentEventsStreamAndEnd(t *testing.T) {
 				}
 			}
 			if s := mesh.live.Stats(nil); s.Streams != 1 {
-				t.Errorf("%+v", s)
+				t.Errorf("live stats = %+v, want 1 open stream", s)
 			}
 
 			start := time.Now()
@@ -244,14 +244,14 @@ func TestServerSentEventsStreamAndEnd(t *testing.T) {
 			for lines.Scan() {
 			}
 			if lines.Err() == nil {
-				t.Error("ended as if it were whole")
+				t.Error("the revoked stream ended cleanly, want a read error")
 			}
 			if took := time.Since(start); took > cutWithin {
-				t.Errorf("cut after %s, want at most %s", took, cutWithin)
+				t.Errorf("the stream was closed after %s, want at most %s", took, cutWithin)
 			}
 
 			if o := mesh.kind("outcome", 1)[0]; o.Status != 200 || !strings.Contains(o.Reason, "revoked") {
-				t.Errorf("outcome %+v", o)
+				t.Errorf("outcome record = %+v, want status 200 and a reason with \"revoked\"", o)
 			}
 		})
 	}
@@ -275,7 +275,7 @@ func TestAShortAnswerOfUnknownLengthGoesOutInOnePiece(t *testing.T) {
 	mesh.proxy.ServeHTTP(res, r)
 
 	if res.Body.String() != "hello" || res.Flushed {
-		t.Errorf("%d %q, sent in parts: %v", res.Code, res.Body, res.Flushed)
+		t.Errorf("status %d, body %q, flushed %v; want \"hello\" without a flush", res.Code, res.Body, res.Flushed)
 	}
 }
 
@@ -304,10 +304,11 @@ func TestUploadsStreamBothWays(t *testing.T) {
 
 			res := mesh.do(r)
 			if !strings.Contains(res.body, hex.EncodeToString(sum[:])) || strings.Count(res.body, "\n") < 4 {
-				t.Errorf("%d %s", res.StatusCode, res.body)
+				t.Errorf("status %d, body %s; want at least 4 lines of progress and the upload's SHA-256",
+					res.StatusCode, res.body)
 			}
 			if o := mesh.kind("outcome", 1)[0]; o.BytesIn != 4<<20 || o.BytesOut != int64(len(res.body)) {
-				t.Errorf("outcome %+v", o)
+				t.Errorf("outcome record = %+v, want 4 MiB in and %d bytes out", o, len(res.body))
 			}
 		})
 	}
@@ -341,18 +342,18 @@ func TestAnUploadWhoseClientIsStuckEnds(t *testing.T) {
 			if _, err := feed.Write(make([]byte, 100)); err != nil {
 				t.Fatal(err)
 			}
-			mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Requests == 1 })
+			mesh.eventually("the upload is in progress", func() bool { return mesh.live.Stats(nil).Requests == 1 })
 
 			mesh.revoke(sid)
 			select {
 			case status := <-answered:
 				if status != http.StatusForbidden {
-					t.Errorf("status %d", status)
+					t.Errorf("status of the revoked upload = %d, want 403", status)
 				}
 			case <-time.After(patience):
-				t.Fatal("the upload goes on")
+				t.Fatal("timed out waiting for the revocation to abort the upload")
 			}
-			mesh.eventually("nothing is open", func() bool { return mesh.live.Stats(nil).Requests == 0 })
+			mesh.eventually("no request is open", func() bool { return mesh.live.Stats(nil).Requests == 0 })
 		})
 	}
 }
@@ -374,7 +375,7 @@ func TestABodyMayNotStopInTheMiddle(t *testing.T) {
 				go func() { _, _ = feed.Write(make([]byte, 100)) }()
 
 				if res := mesh.do(r); res.StatusCode != http.StatusRequestTimeout || res.code() != "slow_body" {
-					t.Errorf("%d %s", res.StatusCode, res.body)
+					t.Errorf("status %d, body %s; want 408 with the code slow_body", res.StatusCode, res.body)
 				}
 			})
 		}
@@ -403,11 +404,11 @@ func TestAClientThatLeavesEndsTheApplicationsWork(t *testing.T) {
 	select {
 	case <-left:
 	case <-time.After(patience):
-		t.Fatal("the application works on")
+		t.Fatal("timed out waiting for the upstream request to be canceled")
 	}
 
 	if o := mesh.kind("outcome", 1)[0]; o.Status != 499 {
-		t.Errorf("outcome %+v", o)
+		t.Errorf("outcome record = %+v, want status 499", o)
 	}
 }
 
@@ -442,30 +443,30 @@ func TestWhatApplicationsMayAnswer(t *testing.T) {
 	r.Body, r.ContentLength = io.NopCloser(strings.NewReader("a")), -1
 	r.Trailer = http.Header{"X-Theirs": {"b"}}
 	if res := mesh.do(r); res.body != "body" || res.Trailer.Get("X-Sum") != "ab" {
-		t.Errorf("trailers: %q %v", res.body, res.Trailer)
+		t.Errorf("response with trailers: body %q, trailers %v; want \"body\" and X-Sum: ab", res.body, res.Trailer)
 	}
 
 	if res := mesh.get("billing.example.com", "/redirect", cookie); res.StatusCode != 302 ||
 		res.Header.Get("Location") != "https://elsewhere.example.com/" {
-		t.Errorf("redirect: %d %v", res.StatusCode, res.Header)
+		t.Errorf("redirect: status %d, headers %v; want 302 with the Location unchanged", res.StatusCode, res.Header)
 	}
 
 	r = mesh.request(http.MethodGet, "billing.example.com", "/gzip", cookie)
 	r.Header.Set("Accept-Encoding", "br")
 	if res := mesh.do(r); res.Header.Get("Content-Encoding") != "br" {
-		t.Errorf("encoding: %v", res.Header)
+		t.Errorf("response headers = %v, want Content-Encoding: br", res.Header)
 	}
 
 	r = mesh.request(http.MethodPut, "billing.example.com", "/continue", cookie)
 	r.Header.Set("Expect", "100-continue")
 	r.Body, r.ContentLength = io.NopCloser(strings.NewReader("body")), 4
 	if res := mesh.do(r); res.body != "100-continue body" {
-		t.Errorf("expect: %d %q", res.StatusCode, res.body)
+		t.Errorf("request with Expect: status %d, body %q; want \"100-continue body\"", res.StatusCode, res.body)
 	}
 
 	if res := mesh.get("billing.example.com", "/abort", cookie); res.StatusCode != http.StatusBadGateway ||
 		res.code() != "upstream_unreachable" {
-		t.Errorf("abort: %d %v", res.StatusCode, res.Header)
+		t.Errorf("aborted response: status %d, headers %v; want 502 upstream_unreachable", res.StatusCode, res.Header)
 	}
 
 	// The part of a body that has arrived is forwarded immediately, even if Content-Length announces more.
@@ -479,7 +480,7 @@ func TestWhatApplicationsMayAnswer(t *testing.T) {
 	defer res.Body.Close()
 	first := make([]byte, 5)
 	if _, err := io.ReadFull(res.Body, first); err != nil || string(first) != "first" {
-		t.Errorf("slow: %q %v", first, err)
+		t.Errorf("start of a slow body = %q, error %v; want \"first\"", first, err)
 	}
 }
 
@@ -512,15 +513,15 @@ allow: [{anyone: true}]
 
 	if res := mesh.get("slow.example.com", "/", nil); res.StatusCode != http.StatusGatewayTimeout ||
 		res.code() != "upstream_timeout" {
-		t.Errorf("slow: %d %v", res.StatusCode, res.Header)
+		t.Errorf("slow upstream: status %d, headers %v; want 504 upstream_timeout", res.StatusCode, res.Header)
 	}
 
 	if res := mesh.get("down.example.com", "/", nil); res.StatusCode != http.StatusBadGateway ||
 		res.code() != "upstream_unreachable" {
-		t.Errorf("down: %d %v", res.StatusCode, res.Header)
+		t.Errorf("unreachable upstream: status %d, headers %v; want 502 upstream_unreachable", res.StatusCode, res.Header)
 	}
 	if down := mesh.kind("outcome", 2)[1]; !strings.Contains(down.Reason, "connection refused") {
-		t.Errorf("outcome %+v", down)
+		t.Errorf("outcome record = %+v, want a reason with \"connection refused\"", down)
 	}
 }
 
@@ -539,14 +540,15 @@ allow: [{anyone: true}]
 		r := mesh.request(http.MethodPost, "two.example.com", "/upload", nil)
 		r.Body, r.ContentLength = io.NopCloser(strings.NewReader("body")), 4
 		if res := mesh.do(r); res.StatusCode != http.StatusOK || !strings.Contains(res.body, "4") {
-			t.Errorf("%d %s", res.StatusCode, res.body)
+			t.Errorf("upload: status %d, body %s; want 200 and 4 bytes received", res.StatusCode, res.body)
 		}
 	}
 
 	app := "http://" + mesh.app.Listener.Addr().String()
 	decision, outcome := mesh.kind("decision", 1)[0], mesh.kind("outcome", 1)[0]
 	if outcome.Kind == "outcome" && decision.Destination != "http://127.0.0.1:1" || outcome.Destination != app {
-		t.Errorf("recorded %q, then %q, want %q", decision.Destination, outcome.Destination, app)
+		t.Errorf("recorded destinations: decision %q, outcome %q; want the dead upstream, then %q",
+			decision.Destination, outcome.Destination, app)
 	}
 
 	registry := prometheus.NewRegistry()
@@ -571,12 +573,13 @@ iapmesh_upstream_healthy{route="two",upstream=%q} 1
 	}
 
 	if got := p.FailingUpstreams(); len(got) != 0 {
-		t.Errorf("reported at once: %v", got)
+		t.Errorf("FailingUpstreams right after the failure = %v, want none yet", got)
 	}
 
 	passed.Store(int64(time.Minute))
 	if got := p.FailingUpstreams(); len(got) != 1 || got[0].Route != "two" || got[0].Upstream != "http://127.0.0.1:1" ||
 		!strings.Contains(got[0].Err.Error(), "connection refused") {
-		t.Errorf("reported: %v", got)
+		t.Errorf("FailingUpstreams a minute later = %v, want only 127.0.0.1:1 of route two, with \"connection refused\"",
+			got)
 	}
 }

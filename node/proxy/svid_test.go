@@ -140,17 +140,19 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 					body, err := io.ReadAll(res.Body)
 					res.Body.Close()
 					if err != nil || res.StatusCode != tc.want || res.ProtoMajor != version {
-						t.Fatalf("%s %d %s: %v", res.Proto, res.StatusCode, body, err)
+						t.Fatalf("got %s %d, body %s, error %v; want HTTP/%d %d",
+							res.Proto, res.StatusCode, body, err, version, tc.want)
 					}
 					if tc.subject != "" {
 						if e := (response{res, string(body)}).echo(t); e.Headers.Get("X-Forwarded-User") != tc.subject {
-							t.Errorf("the application got %v", e.Headers)
+							t.Errorf("the application got headers %v, want X-Forwarded-User %s", e.Headers, tc.subject)
 						}
 					}
 				}
 
 				if (connections == 1) != tc.connected {
-					t.Errorf("HTTP/%d: %d connections for two requests", version, connections)
+					t.Errorf("HTTP/%d: two requests used %d connections, want the connection reused: %v",
+						version, connections, tc.connected)
 				}
 			}
 		})

@@ -56,20 +56,22 @@ func TestApplicationsLearnATemporaryGroupOnlyWhileItLasts(t *testing.T) {
 		payload, _ := base64.RawURLEncoding.DecodeString(strings.Split(headers.Get(assertion.Header), ".")[1])
 		if err := json.Unmarshal(payload, &claims); err != nil || strings.Join(claims.Groups, ",") != want ||
 			headers.Get("X-Groups") != want {
-			t.Errorf("the application got %s and %q, want %s: %v", payload, headers.Get("X-Groups"), want, err)
+			t.Errorf("the application got the assertion %s and X-Groups %q, want groups %s in both (decode error: %v)",
+				payload, headers.Get("X-Groups"), want, err)
 		}
 		return claims.Exp
 	}
 
 	told("/open", "okta/finance")
 	if res := mesh.get("billing.example.com", "/", ana); res.StatusCode != http.StatusForbidden {
-		t.Errorf("before the approval: %s", res.Status)
+		t.Errorf("status before the approval = %s, want 403", res.Status)
 	}
 
 	for _, lasts := range []time.Duration{3 * time.Minute, 4 * time.Minute} { // both are shorter than the lifetime of an assertion
 		mesh.approve(lasts.String(), mesh.now.Add(lasts))
 		if expires := told("/", "okta/finance,temporary/root"); expires != mesh.now.Add(lasts).Unix() {
-			t.Errorf("the assertion expires at %s, the membership after %s", time.Unix(expires, 0), lasts)
+			t.Errorf("the assertion expires at %s, want the end of the membership, %s from the start of the test",
+				time.Unix(expires, 0), lasts)
 		}
 	}
 
@@ -81,7 +83,8 @@ func TestApplicationsLearnATemporaryGroupOnlyWhileItLasts(t *testing.T) {
 		linked = append(linked, r.Detail["temporary_groups"]+r.Detail["access_requests"])
 	}
 	if !slices.Equal(linked, []string{"", "", "temporary/root3m0s", "temporary/root4m0s", ""}) {
-		t.Errorf("the decisions name %q", linked)
+		t.Errorf("temporary groups and access requests in the decision records = %q, want them in the third and fourth record only",
+			linked)
 	}
 }
 
@@ -103,7 +106,7 @@ cedar: |
 		a := mesh.get("billing.example.com", "/review/1", ana).StatusCode
 		b := mesh.do(mesh.request(http.MethodDelete, "billing.example.com", "/", ana)).StatusCode
 		if a != review || b != deletion {
-			t.Errorf("%s: the review gives %d, and the deletion %d", when, a, b)
+			t.Errorf("%s: status of the review = %d and of the deletion = %d, want %d and %d", when, a, b, review, deletion)
 		}
 	}
 
@@ -118,7 +121,7 @@ func TestKubernetesSeesATemporaryGroup(t *testing.T) {
 	mesh.approve("1", mesh.now.Add(time.Hour))
 	got := mesh.do(mesh.kubectl(podsPath, "okta/eng", "okta/staff")).echo(t).Headers["Impersonate-Group"]
 	if !slices.Contains(got, "iapmesh:temporary/root") {
-		t.Errorf("the cluster got %q", got)
+		t.Errorf("Impersonate-Group = %q, want it to include iapmesh:temporary/root", got)
 	}
 }
 
@@ -153,11 +156,11 @@ func TestWhichConnectionsEndWithAMembership(t *testing.T) {
 			mesh.approve("2", mesh.now.Add(time.Hour))
 			ahead.Store(int64(6 * time.Minute))
 			if mesh.apply(settingsYAML + tc.routes); !works() { // applying the configuration re-evaluates the connection
-				t.Fatal("the extension has ended the connection")
+				t.Fatal("the connection was closed although the membership was extended")
 			}
 
 			if mesh.withdraw(); works() == tc.ends {
-				t.Errorf("after the withdrawal, it must end: %t", tc.ends)
+				t.Errorf("the connection is in the wrong state after the withdrawal, want closed = %t", tc.ends)
 			}
 		})
 	}

@@ -19,7 +19,7 @@ func TestTheAddressOfATicketIsLeftWhateverIsWrong(t *testing.T) {
 		res := mesh.do(r)
 		want := "/.iapmesh/handoff?request=" + res.Header.Get("X-Request-Id")
 		if res.StatusCode != http.StatusFound || res.Header.Get("Location") != want {
-			t.Errorf("%s: %d %v", name, res.StatusCode, res.Header)
+			t.Errorf("%s: status %d, headers %v; want 302 to %s", name, res.StatusCode, res.Header, want)
 		}
 	}
 }

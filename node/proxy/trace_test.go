@@ -92,12 +92,13 @@ allow: [{anyone: true}]
 			want[key] = value
 		}
 		if diff := cmp.Diff(want, span.Attributes); diff != "" {
-			t.Errorf("%s %s: (-want +got)\n%s", tc.method, tc.host, diff)
+			t.Errorf("%s %s: span attributes differ (-want +got):\n%s", tc.method, tc.host, diff)
 		}
 		if m := span.Message; m.Name != tc.name || m.Kind.String() != "SPAN_KIND_SERVER" ||
 			(m.Status.GetCode().String() == "STATUS_CODE_ERROR") != tc.failed ||
 			m.EndTimeUnixNano <= m.StartTimeUnixNano || strings.Contains(strings.ToLower(m.String()), "private") {
-			t.Errorf("%s %s: %v", tc.method, tc.host, m)
+			t.Errorf("%s %s: span = %v, want a server span named %q with a duration, no private data and error status %v",
+				tc.method, tc.host, m, tc.name, tc.failed)
 		}
 	}
 }
@@ -115,10 +116,11 @@ func TestOnlyAnAuthenticatedCallerChoosesTheTrace(t *testing.T) {
 
 		got, span := res.echo(t).Headers, mesh.spanOf(res.Response)
 		if !strings.HasPrefix(got.Get("Traceparent"), "00-"+span.Trace+"-"+span.ID+"-") {
-			t.Errorf("%d: the application got %q, and the span is %v", i, got.Get("Traceparent"), span.Message)
+			t.Errorf("case %d: the application got Traceparent %q, want the IDs of the span %v",
+				i, got.Get("Traceparent"), span.Message)
 		}
 		if record := mesh.kind(audit.KindDecision, i+1)[i]; record.TraceID != span.Trace {
-			t.Errorf("%d: the record has trace %q, and the span %q", i, record.TraceID, span.Trace)
+			t.Errorf("case %d: trace ID in the audit record = %q, want the span's %q", i, record.TraceID, span.Trace)
 		}
 
 		continued := span.Trace == theirTrace && span.Parent == theirSpan && got.Get("Tracestate") == "a=1"
@@ -126,7 +128,8 @@ func TestOnlyAnAuthenticatedCallerChoosesTheTrace(t *testing.T) {
 		linked := span.Trace != theirTrace && span.Parent == "" && got["Tracestate"] == nil && len(links) == 1 &&
 			fmt.Sprintf("%x", links[0].TraceId) == theirTrace && links[0].TraceState == ""
 		if i == 0 && !continued || i > 0 && !linked {
-			t.Errorf("%d: tracestate %q, span %v", i, got["Tracestate"], span.Message)
+			t.Errorf("case %d: tracestate %q, span %v; want the caller's trace continued in case 0, and only linked in the others",
+				i, got["Tracestate"], span.Message)
 		}
 	}
 }
@@ -140,7 +143,7 @@ func TestAServiceContinuesItsTrace(t *testing.T) {
 	r.Header.Set("Traceparent", theirParent)
 	got := s.do(r).echo(t).Headers.Get("Traceparent")
 	if !strings.Contains(got, theirTrace) || strings.Contains(got, theirSpan) || !strings.HasSuffix(got, "-01") {
-		t.Errorf("the application got %q", got)
+		t.Errorf("the application got Traceparent %q, want the caller's sampled trace with a new span ID", got)
 	}
 }
 
@@ -154,7 +157,8 @@ func TestWithoutTracingTheTraceContextIsPassedOn(t *testing.T) {
 	got := mesh.do(r).echo(t).Headers
 	if record := mesh.kind(audit.KindDecision, 1)[0]; got.Get("Traceparent") != theirParent ||
 		got.Get("Tracestate") != "a=1" || record.TraceID != theirTrace {
-		t.Errorf("the application got %v, and the record has trace %q", got, record.TraceID)
+		t.Errorf("the application got headers %v, and the audit record has trace %q; want the caller's trace context in both",
+			got, record.TraceID)
 	}
 }
 
@@ -164,7 +168,8 @@ func TestTheQuestionOfAnIngressHasASpan(t *testing.T) {
 	res := mesh.ask(byParts("PUT", "billing.example.com", "/a"), mesh.ana(), map[string]string{"Traceparent": theirParent})
 	if span := mesh.spanOf(res.Response); span.Parent != theirSpan || span.Message.Name != "PUT /" ||
 		span.Attributes["iapmesh.route"] != "billing" || res.Header["Traceparent"] != nil {
-		t.Errorf("answer %v, span %v", res.Header, span.Message)
+		t.Errorf("response headers %v, span %v; want no Traceparent header, and a child span \"PUT /\" for the route billing",
+			res.Header, span.Message)
 	}
 }
 
@@ -178,11 +183,11 @@ func TestTheSpanOfAWebSocketEndsWithIt(t *testing.T) {
 
 	mesh.spanOf(mesh.get("open.example.com", "/", nil).Response) // spans are sent in the order in which they end
 	if spans := mesh.collector.Spans(); len(spans) != 1 {
-		t.Errorf("%d spans while the WebSocket is open", len(spans))
+		t.Errorf("exported spans while the WebSocket is open = %d, want only the 1 of the other request", len(spans))
 	}
 
 	_ = c.Close(websocket.StatusNormalClosure, "")
 	if span := mesh.spanOf(res); span.Attributes["http.response.status_code"] != "101" {
-		t.Errorf("span %v", span.Message)
+		t.Errorf("span of the WebSocket = %v, want status code 101", span.Message)
 	}
 }

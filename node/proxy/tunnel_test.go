@@ -157,22 +157,24 @@ func TestATCPApplicationGetsAllAndAnswersAfterwards(t *testing.T) {
 
 	answer, err := io.ReadAll(user)
 	if want := "hello " + question; string(answer) != want || err != nil {
-		t.Errorf("%d bytes, want %d: %v", len(answer), len(want), err)
+		t.Errorf("response has %d bytes, want the %d bytes of the greeting and the echo (read error: %v)",
+			len(answer), len(want), err)
 	}
 
 	user.Close()
 	if err := <-ended; err != nil {
-		t.Errorf("the tunnel ended with %v", err)
+		t.Errorf("the tunnel ended with %v, want no error", err)
 	}
 
 	d := mesh.kind("decision", 1)[0]
 	if d.Method != "CONNECT" || d.Host != "db.example.com:"+mesh.port || d.Path != "" || d.Destination != "tcp://127.0.0.1:"+mesh.port ||
 		d.Actor.Email != "ana@example.com" || d.Decision != "allow" {
-		t.Errorf("decision %+v", d)
+		t.Errorf("decision record = %+v, want an allowed CONNECT by ana to db.example.com with the TCP upstream", d)
 	}
 	o := mesh.kind("outcome", 1)[0]
 	if o.BytesIn != int64(len(question)) || o.BytesOut != int64(len(answer)) || o.DurationMS <= 0 || o.Reason != "" {
-		t.Errorf("outcome %+v", o)
+		t.Errorf("outcome record = %+v, want %d bytes in, %d bytes out, a duration and no reason",
+			o, len(question), len(answer))
 	}
 }
 
@@ -208,16 +210,16 @@ func TestAConnectionEndsWithItsPermission(t *testing.T) {
 			tc.end(mesh, sid)
 			var closed websocket.CloseError
 			if err := <-ended; !errors.As(err, &closed) || closed.Reason != tc.reason {
-				t.Errorf("ended with %v, want reason %s", err, tc.reason)
+				t.Errorf("the tunnel ended with %v, want the close reason %s", err, tc.reason)
 			}
 			if rest, err := io.ReadAll(user); err == nil {
-				t.Errorf("the user's program reads a regular end after %q", rest)
+				t.Errorf("the client read %q and a clean EOF, want a read error", rest)
 			}
 
 			if o := mesh.kind("outcome", 1)[0]; o.Reason == "" || o.BytesOut != int64(len(hello)) {
-				t.Errorf("outcome %+v", o)
+				t.Errorf("outcome record = %+v, want a reason and %d bytes out", o, len(hello))
 			}
-			mesh.eventually("nothing is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
+			mesh.eventually("no stream or request is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
 		})
 	}
 }
@@ -239,15 +241,15 @@ func TestAnApplicationBreaksAConnection(t *testing.T) {
 	}
 
 	if rest, err := io.ReadAll(user); err == nil {
-		t.Errorf("the user's program reads a regular end after %q", rest)
+		t.Errorf("the client read %q and a clean EOF, want a read error", rest)
 	}
 	var closed websocket.CloseError
 	if err := <-ended; !errors.As(err, &closed) || closed.Reason != tunnel.Broken {
-		t.Errorf("ended with %v, want reason %s", err, tunnel.Broken)
+		t.Errorf("the tunnel ended with %v, want the close reason %s", err, tunnel.Broken)
 	}
 
 	if o := mesh.kind("outcome", 1)[0]; !strings.Contains(o.Reason, "the application broke the connection") {
-		t.Errorf("outcome %+v", o)
+		t.Errorf("outcome record = %+v, want the reason \"the application broke the connection\"", o)
 	}
 }
 
@@ -284,10 +286,10 @@ func TestWhoCannotConnectIsToldWhy(t *testing.T) {
 			ws, res, err := mesh.dial(tc.host, tc.port, tc.cookie, tc.headers...)
 			if err == nil {
 				ws.CloseNow()
-				t.Fatal("connected")
+				t.Fatal("the tunnel was opened, want it refused")
 			}
 			if res == nil || res.StatusCode != tc.status || res.Header.Get("X-Iapmesh-Response") != tc.code {
-				t.Errorf("%v %+v, want %d %s", err, res, tc.status, tc.code)
+				t.Errorf("dial: error %v, response %+v; want status %d with the code %s", err, res, tc.status, tc.code)
 			}
 		})
 	}
@@ -305,7 +307,7 @@ func TestAProgramConnectsWithAToken(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	if _, message, err := ws.Read(ctx); string(message) != "hello " {
-		t.Errorf("%q, %v", message, err)
+		t.Errorf("first message = %q, error %v; want \"hello \"", message, err)
 	}
 }
 
@@ -313,14 +315,15 @@ func TestAHostMayHaveAWebsiteBesideTCP(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMesh(t)
 	if res := mesh.get("billing.example.com", "/", mesh.ana()); res.StatusCode != http.StatusOK {
-		t.Errorf("the website answers %d %s", res.StatusCode, res.body)
+		t.Errorf("HTTP route: status %d (body %s), want 200", res.StatusCode, res.body)
 	}
 
 	r := mesh.request(http.MethodGet, "db.example.com", "/", nil)
 	r.Header.Set("Accept", browser)
 	if res := mesh.do(r); res.code() != "tcp_only" ||
 		!strings.Contains(res.body, "iapmesh connect HOST:PORT") || strings.Contains(res.body, mesh.port) {
-		t.Errorf("a browser gets %d %s", res.StatusCode, res.body)
+		t.Errorf("browser on a TCP-only host: status %d, body %s; want tcp_only with the connect command and without the real port",
+			res.StatusCode, res.body)
 	}
 }
 

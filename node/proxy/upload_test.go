@@ -116,7 +116,7 @@ func (mesh *uploadMesh) startPaused(ctx context.Context, kind uploadKind, size i
 	select {
 	case <-began:
 	case result := <-results:
-		mesh.t.Fatalf("an upload that holds one byte ended with %q", result)
+		mesh.t.Fatalf("the paused upload ended with %q before the application read its first byte", result)
 	}
 	return resume
 }
@@ -156,7 +156,7 @@ func TestSlowUploadsAreNotShed(t *testing.T) {
 			for _, resume := range uploads {
 				resume()
 				if result := <-results; result != "" {
-					t.Error(result)
+					t.Errorf("the upload failed with %q, want success", result)
 				}
 			}
 			mesh.releasesAll(mesh.front, memory)
@@ -207,16 +207,16 @@ func TestUploadsAreShedWhenTheApplicationStopsReading(t *testing.T) {
 			// On a busy machine, an open stream can be reset before its trailer is written.
 			result := <-results
 			if reset := c.responds && strings.Contains(result, "stream error"); result != "overloaded" && !reset {
-				t.Errorf("the first upload ended with %q", result)
+				t.Errorf("the first upload ended with %q, want \"overloaded\"", result)
 			}
 			if got := warningTexts(limited); !strings.Contains(got, c.route+" is overloaded") {
-				t.Errorf("warnings: %q", got)
+				t.Errorf("warnings = %q, want one that route %s is overloaded", got, c.route)
 			}
 			if result := mesh.post(ctx, uploadKind{route: "other"}, nil); result != "" {
-				t.Errorf("another route: %s", result)
+				t.Errorf("a request to another route failed with %q, want success", result)
 			}
 
-			mesh.eventually("the reason in the audit log", func() bool {
+			mesh.eventually("the audit log has the reason for shedding the upload", func() bool {
 				return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
 					return strings.Contains(r.Reason, "no room for more request data")
 				})
@@ -225,7 +225,7 @@ func TestUploadsAreShedWhenTheApplicationStopsReading(t *testing.T) {
 			leave()
 			mesh.releasesAll(limited, memory)
 			if len(began) > 0 {
-				t.Error("an upload was sent twice")
+				t.Error("the application received an upload twice, want no retry")
 			}
 		})
 	}
@@ -239,7 +239,7 @@ func TestFrameBufferForTheUpstreamIsCharged(t *testing.T) {
 	mesh.post(t.Context(), uploadKind{route: "near"}, nil) // the proxy learns the frame size
 	mesh.post(t.Context(), uploadKind{"near", -1, ""}, strings.NewReader("x"))
 	if got := warningTexts(mesh.front); !strings.Contains(got, "near is overloaded") {
-		t.Errorf("warnings: %q", got)
+		t.Errorf("warnings = %q, want one that route near is overloaded", got)
 	}
 }
 
@@ -271,14 +271,14 @@ func TestWaitingRequestsAreNotChargedForTheFrameBuffer(t *testing.T) {
 				select {
 				case <-arrived:
 				case result := <-results:
-					t.Fatalf("request %d ended with %q", i, result)
+					t.Fatalf("request %d ended with %q before it reached the application", i, result)
 				}
 			}
 
 			respond()
 			for range count {
 				if result := <-results; result != "" {
-					t.Error(result)
+					t.Errorf("the request failed with %q, want success", result)
 				}
 			}
 		})
@@ -303,7 +303,7 @@ func TestQuietGRPCStreamsAreNotChargedForTheFrameBuffer(t *testing.T) {
 	for _, finish := range streams {
 		finish()
 		if result := <-results; result != "" {
-			t.Error(result)
+			t.Errorf("the stream failed with %q, want success", result)
 		}
 	}
 }
@@ -390,7 +390,7 @@ func TestStalledUploadsLeaveRoomOnTheirConnection(t *testing.T) {
 	c.upload(5, 2*inflow.Window)
 	c.upload(7, inflow.Window)
 	if c.responded {
-		t.Error("an upload was refused")
+		t.Error("the proxy refused an upload, want all four accepted")
 	}
 
 	conn.Close()
@@ -412,7 +412,7 @@ func TestStalledUploadsWithinTheRoutesShareAreNotInterrupted(t *testing.T) {
 	}
 
 	if got := warningTexts(mesh.front); strings.Contains(got, "overloaded") {
-		t.Errorf("warnings: %q", got)
+		t.Errorf("warnings = %q, want none about overload", got)
 	}
 }
 
@@ -424,7 +424,8 @@ func TestUploadIsHeldToItsWindow(t *testing.T) {
 
 	c.upload(1, 2*inflow.Window)
 	if c.initial != inflow.Window || c.credit[1] > 0 || c.responded {
-		t.Fatalf("initial window %d, further credit %d, refused: %t", c.initial, c.credit[1], c.responded)
+		t.Fatalf("initial window %d, further credit %d, refused: %t; want inflow.Window, no further credit and no refusal",
+			c.initial, c.credit[1], c.responded)
 	}
 
 	c.initial += 2 * inflow.Window // a client that ignores its window is refused
@@ -445,7 +446,7 @@ func TestRefusedUploadIsDiscarded(t *testing.T) {
 	mesh.front.ServeHTTP(httptest.NewRecorder(), r)
 
 	if _, err := body.Read(nil); !errors.Is(err, io.ErrClosedPipe) {
-		t.Errorf("reading the body returns %v, want a closed body", err)
+		t.Errorf("reading the body of a refused upload: got error %v, want io.ErrClosedPipe", err)
 	}
 }
 
@@ -468,7 +469,7 @@ func TestHeadersAreLimitedOnlyBySize(t *testing.T) {
 		res.Body.Close()
 
 		if res.StatusCode != http.StatusOK {
-			t.Errorf("%s: got %s", res.Proto, res.Status)
+			t.Errorf("%s request with 600 header lines: status %s, want 200", res.Proto, res.Status)
 		}
 	}
 }

@@ -34,7 +34,7 @@ func (mesh *testMesh) warningsLater() func() string {
 			texts += w.Text + "\n"
 			hasSecret := len(diag.Secret.Names(w.Objects)) > 0
 			if w.Code == "" || hasSecret != (w.Code == diag.WarnRouteSecret) {
-				mesh.t.Errorf("wrong code or objects: %v", w)
+				mesh.t.Errorf("warning = %v, want a code, and a secret among the objects only for WarnRouteSecret", w)
 			}
 		}
 		return texts
@@ -65,12 +65,13 @@ func TestASecretThatCannotBeUsedIsAWarningWithoutRequests(t *testing.T) {
 			warnings := mesh.warningsLater()
 			if got := warnings(); !strings.HasPrefix(got, "routes a, b cannot be served: ") ||
 				!strings.Contains(got, tc.want) || strings.Count(got, "\n") != 1 {
-				t.Errorf("%q, want %q", got, tc.want)
+				t.Errorf("warnings = %q, want one line for routes a and b with %q", got, tc.want)
 			}
 
 			mesh.storeSecrets("s", map[string]string{"assert/eu-west/_": "one line"})
 			if got := warnings(); (got != "") != (name == "a certificate") {
-				t.Errorf("with one line for its region: %q", got)
+				t.Errorf("warnings after storing a one-line secret for the region = %q, want one only if a certificate is required",
+					got)
 			}
 		})
 	}
@@ -82,7 +83,7 @@ func TestANodeThatPassesRequestsOnNeedsNoSecret(t *testing.T) {
 	mesh.near.Warnings()
 	mesh.passed.Store(int64(time.Minute))
 	if got := mesh.near.Warnings(); len(got) > 0 {
-		t.Error(got)
+		t.Errorf("warnings of the relaying proxy = %v, want none", got)
 	}
 }
 
@@ -107,7 +108,7 @@ func TestASpoolWithoutRoomIsAWarningOfTheRoutesThatNeedIt(t *testing.T) {
 	for _, want := range []string{"route billing cannot be served: short write\n", ""} {
 		s.full.Store(want != "")
 		if got := warnings(); got != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("warnings = %q, want %q", got, want)
 		}
 	}
 }
@@ -121,7 +122,7 @@ func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 		r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 		r.Header.Set("Accept", "text/html")
 		if res := mesh.do(r); res.StatusCode != http.StatusBadGateway || !strings.Contains(res.body, want) {
-			t.Errorf("%s without %q: %s", res.Status, want, res.body)
+			t.Errorf("status %s, want 502 with the text %q; body: %s", res.Status, want, res.body)
 		}
 	}
 
@@ -152,7 +153,7 @@ func TestAReportCountsTheCausesThatItLeavesOut(t *testing.T) {
 
 	got := newTestMesh(t, options{routes: routes}).warningsLater()()
 	if strings.Count(got, "\n") != 16 || !strings.Contains(got, "routes r15, r16, r17 and 2 more cannot") {
-		t.Error(got)
+		t.Errorf("warnings = %s, want 16 lines with a summary of the remaining routes", got)
 	}
 }
 
@@ -168,10 +169,10 @@ func TestRoutesAreProbedUnlessTheyArePassive(t *testing.T) {
 		return nil
 	})
 
-	mesh.eventually("only b fails", func() bool {
+	mesh.eventually("route b is the only failing route", func() bool {
 		got := mesh.near.FailingUpstreams()
 		if len(got) > 0 && got[0].Route != "b" {
-			t.Fatalf("%v", got)
+			t.Fatalf("FailingUpstreams = %v, want only route b", got)
 		}
 		return len(got) == 1
 	})

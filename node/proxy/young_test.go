@@ -27,7 +27,8 @@ func TestARevocationEndsAYoungRequest(t *testing.T) {
 			cookie, sid := mesh.signInAs("okta/finance")
 			res := mesh.get("billing.example.com", path+"?session="+sid, cookie)
 			if res.code() != "session_ended" || res.Header.Get("Set-Cookie") != "" {
-				t.Errorf("%s: %d %v %s", path, res.StatusCode, res.Header, res.body)
+				t.Errorf("%s: status %d, headers %v, body %s; want session_ended without the application's cookie",
+					path, res.StatusCode, res.Header, res.body)
 			}
 		}
 	}
@@ -50,6 +51,7 @@ func TestARevocationWhileTheRecordIsWrittenKeepsTheRequestFromTheApplication(t *
 	mesh.revoke(sid)
 	release()
 	if res := <-answered; res.code() != "session_ended" || len(called) > 0 {
-		t.Errorf("%d %s; the application was called %d times", res.StatusCode, res.body, len(called))
+		t.Errorf("status %d, body %s, %d calls of the application; want session_ended and no call",
+			res.StatusCode, res.body, len(called))
 	}
 }

@@ -32,7 +32,7 @@ redirect: https://new.example.com/
 	}
 
 	if c.Settings.ACME == nil || !strings.Contains(c.Settings.ACME.Directory(), "letsencrypt.org") {
-		t.Errorf("acme: {} means %+v, want Let's Encrypt", c.Settings.ACME)
+		t.Errorf("the empty acme setting compiled to %+v, want the Let's Encrypt directory", c.Settings.ACME)
 	}
 
 	for name, tc := range map[string]struct {
@@ -43,13 +43,13 @@ redirect: https://new.example.com/
 		"with wildcards": {true, []string{"*.apps.example.com", "login.example.com", "login.example.org", "old.example.com"}},
 	} {
 		if got := c.ACMEHosts(tc.wildcards); !slices.Equal(got, tc.want) {
-			t.Errorf("%s: %q, want %q", name, got, tc.want)
+			t.Errorf("%s: ACMEHosts = %q, want %q", name, got, tc.want)
 		}
 	}
 
 	c.Settings.ACME.Hosts = []string{"old.example.com", "*.apps.example.com"}
 	if got, want := c.ACMEHosts(false), []string{"*.apps.example.com", "old.example.com"}; !slices.Equal(got, want) {
-		t.Errorf("hosts that are named: %q, want %q", got, want)
+		t.Errorf("ACMEHosts with an explicit host list = %q, want %q", got, want)
 	}
 }
 
@@ -68,7 +68,7 @@ func TestAnExternalAccountIsComplete(t *testing.T) {
 			_, err = resource.Compile(docs, nil)
 		}
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", acme, err, want)
+			t.Errorf("acme {%s}: got error %v, want one that contains %q", acme, err, want)
 		}
 	}
 }

@@ -74,7 +74,7 @@ func TestMatch(t *testing.T) {
 			got = r.Name
 		}
 		if got != want {
-			t.Errorf("%s: route %q, want %q", at, got, want)
+			t.Errorf("Match(%s) = route %q, want %q", at, got, want)
 		}
 	}
 }
@@ -101,13 +101,13 @@ func TestAnotherSpellingLeadsElsewhere(t *testing.T) {
 	} {
 		host, path, _ := strings.Cut(at, "/")
 		if got := c.LeadsElsewhere(c.Match(host, "/"+path), host, "/"+path); got != want {
-			t.Errorf("%s: %t, want %t", at, got, want)
+			t.Errorf("LeadsElsewhere(%s) = %t, want %t", at, got, want)
 		}
 
 		page := c.PageOf(c.Match(host, "/"+path), host, "/"+path)
 		if got := page != nil && page.Name == "api"; got != strings.HasSuffix(at, "/api.json") || page != nil &&
 			!got {
-			t.Errorf("%s: may be a page of %v", at, page)
+			t.Errorf("PageOf(%s) = %v, want the route api for /api.json and nil otherwise", at, page)
 		}
 	}
 }
@@ -123,7 +123,7 @@ func TestSelected(t *testing.T) {
 		"Billing-eu": false, "tag:billing-eu": false,
 	} {
 		if got := r.Selected(selector); got != want {
-			t.Errorf("%q: %v, want %v", selector, got, want)
+			t.Errorf("Selected(%q) = %v, want %v", selector, got, want)
 		}
 	}
 }
@@ -166,7 +166,7 @@ func TestCompileChecksDocumentsTogether(t *testing.T) {
 			t.Parallel()
 			if c, err := compile(t, tc.yaml); !fault.Is(err, fault.Invalid) ||
 				!strings.Contains(err.Error(), tc.want) {
-				t.Errorf("%+v, %v, want invalid, with %q", c, err, tc.want)
+				t.Errorf("Compile = %+v, error %v; want an Invalid error that contains %q", c, err, tc.want)
 			}
 		})
 	}
@@ -316,12 +316,12 @@ func TestEachFieldIsHeldToItsRule(t *testing.T) {
 		t.Run(tc.to, func(t *testing.T) {
 			t.Parallel()
 			if _, err := resource.Parse("m.yaml", []byte(tc.base)); err != nil {
-				t.Fatalf("the base: %v", err)
+				t.Fatalf("Parse of the unmodified document: %v", err)
 			}
 
 			_, err := resource.Parse("m.yaml", []byte(strings.Replace(tc.base, tc.from, tc.to, 1)))
 			if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.want) {
-				t.Errorf("%v, want invalid, with %q", err, tc.want)
+				t.Errorf("Parse: got error %v, want an Invalid error that contains %q", err, tc.want)
 			}
 		})
 	}
@@ -357,13 +357,13 @@ func TestSchedulesOfCustody(t *testing.T) {
 
 		var got periods
 		if got.ca, got.group, got.gossip = c.Settings.SecretRotation(); got != want {
-			t.Errorf("%q: %v, want %v", extra, got, want)
+			t.Errorf("settings %q: SecretRotation = %v, want %v", extra, got, want)
 		}
 	}
 
 	var none *resource.Settings
 	if ca, group, gossip := none.SecretRotation(); ca == 0 || group == 0 || gossip == 0 {
-		t.Error("a mesh without Settings rotates nothing")
+		t.Error("SecretRotation without Settings returned a zero period, want the defaults")
 	}
 }
 
@@ -383,15 +383,15 @@ func TestTCPRoutesOfAHost(t *testing.T) {
 		switch {
 		case r == nil && want == "":
 		case r == nil || r.Name != want:
-			t.Errorf("%s: %+v, want %s", path, r, want)
+			t.Errorf("Match(%s) = %+v, want route %q", path, r, want)
 		case c.LeadsElsewhere(r, "db.example.com", path):
-			t.Errorf("%s leads elsewhere", path)
+			t.Errorf("LeadsElsewhere(%s) = true, want false", path)
 		}
 	}
 
 	_, err = compile(t, db+"---\n"+strings.Replace(db, "name: r", "name: twice", 1))
 	if err == nil || !strings.Contains(err.Error(), "db.example.com:5432 already belongs to Route/r") {
-		t.Errorf("the same host and port twice: %v", err)
+		t.Errorf("Compile with the same host and port twice: got error %v, want a conflict with Route/r", err)
 	}
 }
 
@@ -422,7 +422,7 @@ func TestADocumentIsCheckedAlone(t *testing.T) {
 			}
 			err = docs[0].Check()
 			if (err == nil) != (tc.want == "") || err != nil && !strings.Contains(err.Error(), tc.want) {
-				t.Errorf("got %v, want %q", err, tc.want)
+				t.Errorf("Check: got error %v, want %q (empty means no error)", err, tc.want)
 			}
 		})
 	}

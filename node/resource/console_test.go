@@ -35,7 +35,7 @@ func TestTheConsoleHasAHostThatNoProxyServes(t *testing.T) {
 			_, err = resource.Compile(docs, nil)
 		}
 		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", console, err, want)
+			t.Errorf("console {%s}: got error %v, want %q (empty means no error)", console, err, want)
 		}
 	}
 }
@@ -60,7 +60,7 @@ func TestConsoleRoleNeedsVerifiedAddressFromItsProvider(t *testing.T) {
 		"group address":  {who: identity.Identity{Subject: "okta/1", Email: "team@example.com"}},
 	} {
 		if got := strings.Join(console.EntriesFor(policies, &tc.who), " "); got != tc.want {
-			t.Errorf("%s: matches %q, want %q", name, got, tc.want)
+			t.Errorf("%s: EntriesFor = %q, want %q", name, got, tc.want)
 		}
 	}
 }

@@ -130,7 +130,7 @@ func TestConsoleSignInSettingsAreReviewed(t *testing.T) {
 			config, docs, err := load(tc.console, tc.tokens, tc.editors)
 			if tc.refusal != "" {
 				if err == nil || !strings.Contains(err.Error(), tc.refusal) {
-					t.Errorf("got %v, want %q", err, tc.refusal)
+					t.Errorf("got error %v, want one that contains %q", err, tc.refusal)
 				}
 				return
 			}

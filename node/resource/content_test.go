@@ -11,7 +11,7 @@ func TestOnlyGatewaysHaveContent(t *testing.T) {
 	for protocol, ok := range map[string]bool{"": false, "mcp: {}": true} {
 		_, err := resource.Parse("mesh.yaml", []byte(toolRoute+"audit: {content: true}\n"+protocol))
 		if (err == nil) != ok {
-			t.Errorf("%q: %v", protocol, err)
+			t.Errorf("Parse of audit.content with protocol %q: got error %v, want accepted: %v", protocol, err, ok)
 		}
 	}
 }

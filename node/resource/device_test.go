@@ -83,7 +83,8 @@ func TestDeviceAuthorityValidation(t *testing.T) {
 			_, got, said := applyAfter(nil, tc.text)
 			if (got == refused) != (tc.want != "") || !strings.Contains(said, tc.want) ||
 				strings.Contains(said, "secret") {
-				t.Errorf("it is %s with %q, want %q", got, said, tc.want)
+				t.Errorf("apply result = %s with %q, want the refusal %q (empty means accepted) and no secret in the text",
+					got, said, tc.want)
 			}
 		})
 	}
@@ -104,7 +105,7 @@ func TestDeviceCAOf(t *testing.T) {
 	} {
 		after, _, _ := applyAfter(nil, slipMesh+tc.authorities)
 		if got := after.DeviceCAOf(d) != nil; got != tc.want {
-			t.Errorf("%s: the device has a CA: %t, want %t", name, got, tc.want)
+			t.Errorf("%s: DeviceCAOf found a CA = %t, want %t", name, got, tc.want)
 		}
 	}
 }
@@ -126,7 +127,7 @@ func TestRulesThatNobodyCanMeetAreWarnedOf(t *testing.T) {
 		_, got, said := applyAfter(nil, slipMesh+github+dex+twoAuthorities()+
 			deviceRoute("identity_providers: [okta, hub, dex], allow: ["+rule+"]"))
 		if got == refused || (got == silent) != (want == "") || !strings.Contains(said, want) {
-			t.Errorf("%s is %s with %q, want %q", rule, got, said, want)
+			t.Errorf("rule %s: apply result = %s with %q, want the warning %q (empty means none)", rule, got, said, want)
 		}
 	}
 }
@@ -136,6 +137,6 @@ func TestARuleForAnyoneWithADeviceIsNotPublic(t *testing.T) {
 	config, _, said := applyAfter(nil, slipMesh+twoAuthorities()+
 		deviceRoute("allow: [{anyone: true, devices: laptops}, {anyone: true, acr: phr}, {groups: [okta/eng]}]"))
 	if got := config.Widenings(nil); len(got) > 0 || len(config.MissingProviders()) != 1 {
-		t.Errorf("it is taken for public: %q, %s", got, said)
+		t.Errorf("widenings = %q (apply said %q), want none, and one route that lacks a provider", got, said)
 	}
 }

@@ -43,7 +43,8 @@ func TestAuthoritySaysWhichPartOfACertificateNamesTheDevice(t *testing.T) {
 
 		d, err := c.DeviceOf(certificate.Leaf, time.Now())
 		if err != nil || d.Name() != "laptops/"+want || d.Serial != "abc" || !d.Until.Equal(ends) {
-			t.Errorf("%s: %+v, %v", id, d, err)
+			t.Errorf("id %s: DeviceOf = %+v, error %v; want laptops/%s with serial abc and the certificate's expiry",
+				id, d, err, want)
 		}
 	}
 }

@@ -18,7 +18,7 @@ func TestAfterAnswerIsOnlyForPlainHTTP(t *testing.T) {
 	} {
 		_, err := resource.Parse("mesh.yaml", []byte(route+rest))
 		if refused != (err != nil) || refused && !strings.Contains(err.Error(), "only for plain HTTP") {
-			t.Errorf("%s: %v", rest, err)
+			t.Errorf("%s: got error %v, want refused as \"only for plain HTTP\": %v", rest, err, refused)
 		}
 	}
 }

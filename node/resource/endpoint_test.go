@@ -40,10 +40,10 @@ func TestToolRulesWithoutEndpointWarn(t *testing.T) {
 		config, docs := compileText(t, toolRoute+c.route)
 		warnings, err := config.Review(docs, func(ref resource.Ref) bool { return ref.Kind == c.changed }, nil)
 		if err != nil || strings.Contains(fmt.Sprint(warnings, err), says) != c.warned {
-			t.Errorf("apply: %+v: %q, %v", c, warnings, err)
+			t.Errorf("case %+v: Review = %q, error %v; want no error and the endpoint warning: %v", c, warnings, err, c.warned)
 		}
 		if got := fmt.Sprint(config.RuleWarnings()); strings.Contains(got, says) != c.warned {
-			t.Errorf("status: %+v: %s", c, got)
+			t.Errorf("case %+v: RuleWarnings = %s, want the endpoint warning: %v", c, got, c.warned)
 		}
 	}
 }
@@ -52,7 +52,7 @@ func TestAtRootExcludesAPath(t *testing.T) {
 	t.Parallel()
 	_, err := resource.Parse("mesh.yaml", []byte(toolRoute+"path: /mcp\nmcp: {at_root: true}"))
 	if err == nil || !strings.Contains(err.Error(), "mcp.at_root: cannot be used with path") {
-		t.Errorf("%v", err)
+		t.Errorf("Parse: got error %v, want \"mcp.at_root: cannot be used with path\"", err)
 	}
 }
 
@@ -64,12 +64,12 @@ func TestADenialBelowTheEndpointNamesIt(t *testing.T) {
 
 	const want = "at path /mcp or /mcp/mcp, the endpoint for its tools"
 	if _, missing := config.Policy.Nearest(r); missing != want {
-		t.Errorf("the record says %q", missing)
+		t.Errorf("missing condition from Nearest = %q, want %q", missing, want)
 	}
 
 	got, err := config.Policy.Explain(r)
 	if err != nil || got.Decision.Allow || len(got.Checks) != 1 || !slices.ContainsFunc(got.Checks[0].Conditions,
 		func(c policy.Condition) bool { return c.Text == want && !c.Met }) {
-		t.Errorf("explain says %+v, %v", got, err)
+		t.Errorf("Explain = %+v, error %v; want a denial with one check whose endpoint condition is not met", got, err)
 	}
 }

@@ -26,7 +26,7 @@ func TestErrorsListTheInvalidResource(t *testing.T) {
 		}
 
 		if got := fault.InfoOf(err); got.Code != "invalid" || !slices.Equal(got.Objects, strings.Fields(want)) {
-			t.Errorf("%s: %v has %+v, want %s", text, err, got, want)
+			t.Errorf("%s: error %v has info %+v, want the code invalid and the objects %s", text, err, got, want)
 		}
 	}
 }
@@ -52,13 +52,13 @@ func TestProblemsNameTheirField(t *testing.T) {
 			err = docs[0].Check()
 		}
 		if err == nil {
-			t.Errorf("%s: no error", fields)
+			t.Errorf("%s: the document was accepted, want an error", fields)
 		}
 
 		for _, problem := range fault.List(err) {
 			field, text := diag.Field.In(problem), diag.WithoutLocation(problem)
 			if field == "" || !strings.HasPrefix(text, field) {
-				t.Errorf("%s: the field of %q is %q", fields, text, field)
+				t.Errorf("%s: problem %q names the field %q, want the field with which its text starts", fields, text, field)
 			}
 		}
 	}

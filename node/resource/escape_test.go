@@ -78,7 +78,7 @@ func TestValidationErrorsEscapeEveryField(t *testing.T) {
 		})
 
 		if refused == 0 {
-			t.Errorf("%s: no field was refused", doc.Ref())
+			t.Errorf("%s: control characters were accepted in every field, want at least one error", doc.Ref())
 		}
 	}
 }
@@ -97,7 +97,7 @@ func TestSyntaxErrorsAreEscaped(t *testing.T) {
 	} {
 		_, err := resource.Parse("mesh.yaml", []byte(yaml))
 		if err == nil {
-			t.Errorf("%s was accepted", yaml)
+			t.Errorf("Parse accepted %s, want an error", yaml)
 		}
 		checkEscaped(t, yaml, err)
 	}

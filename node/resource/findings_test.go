@@ -50,12 +50,13 @@ func TestShortenedFindingsKeepUnprovenRules(t *testing.T) {
 		cedar := strings.ReplaceAll(numbered(11, harmless)+numbered(n, unproven), ";,", ";")
 		findings := reviewStored(t, appRoute("")+"--- {kind: Policy, name: p, cedar: '"+cedar+"'}")
 		if got := outline(findings); got != want {
-			t.Errorf("%d unproven rules: got %s, want %s", n, got, want)
+			t.Errorf("%d unproven rules: findings = %s, want %s", n, got, want)
 		}
 
 		// Released CLIs search the warnings for this marker.
 		if texts := strings.Join(finding.Texts(findings), "\n"); strings.Contains(texts, "(not proven") != (n > 0) {
-			t.Errorf("%d unproven rules: the warnings are %q", n, texts)
+			t.Errorf("%d unproven rules: warnings = %q, want the marker \"(not proven\" exactly if a rule is unproven",
+				n, texts)
 		}
 	}
 }
@@ -73,7 +74,7 @@ func TestTooManyAMRValuesAreUnproven(t *testing.T) {
 	for values, want := range map[int]string{6: "wider_rule[route/app];", 7: "wider_rule[route/app] unproven;"} {
 		got := reviewStored(t, mesh+appRoute("identity_providers: [okta]")+rule("narrow", 1)+rule("wide", values))
 		if outline(got) != want {
-			t.Errorf("%d values: got %v, want %s", values, got, want)
+			t.Errorf("%d AMR values: findings = %v, want %s", values, got, want)
 		}
 	}
 }
@@ -94,7 +95,7 @@ func TestWideningsHaveCodesAndObjects(t *testing.T) {
 		{private + cedarPolicy("f", "forbid (principal, action, resource)"), private, "forbid_removed[policy/f route/app];"},
 	} {
 		if got := outline(configurationOf(t, c.after).WideningFindings(configurationOf(t, c.before))); got != c.want {
-			t.Errorf("got %s, want %s", got, c.want)
+			t.Errorf("WideningFindings = %s, want %s", got, c.want)
 		}
 	}
 }

@@ -64,7 +64,7 @@ func TestFleetsAreChecked(t *testing.T) {
 		{change("*.s.example", "s.example").Replace(fleetOf(listed, twoAccounts)), refused, "the host needs a wildcard"},
 	} {
 		if _, got, said := applyAfter(nil, tc.text); got != tc.want || !strings.Contains(said, tc.says) {
-			t.Errorf("%s\nis %s with %q, want %s with %q", tc.text[len(slipMesh):], got, said, tc.want, tc.says)
+			t.Errorf("%s\napply result = %s with %q, want %s with %q", tc.text[len(slipMesh):], got, said, tc.want, tc.says)
 		}
 	}
 }
@@ -90,7 +90,7 @@ func TestRulesNameServers(t *testing.T) {
 				}
 			}
 			if got := strings.Join(allowed, " "); got != want {
-				t.Errorf("%.20s at %s allows %s", upstreams, suffix, got)
+				t.Errorf("upstreams %.20s at %s: allowed logins = %s, want %s", upstreams, suffix, got, want)
 			}
 		}
 	}
@@ -103,7 +103,7 @@ func TestRulesForServersFollowTheHostsOfTheirRoute(t *testing.T) {
 	c, _, said := applyAfter(before, strings.Replace(text, "*.s.example", "*.new.example", 1))
 	if said != "" || c.Decide(c.Route("fleet"), loginAt("db-1.new.example", "root",
 		identity.Identity{Subject: "okta/ana"}), nil).Allow {
-		t.Errorf("the deny does not hold at the new host; apply says %q", said)
+		t.Errorf("after the host change, apply says %q; want no message and the login to db-1 still denied", said)
 	}
 }
 
@@ -115,7 +115,7 @@ func TestTheRegionOfTheServerDecidesAgain(t *testing.T) {
 	for server, want := range map[string]bool{"web-1": true, "web-2": false} {
 		r := loginAt(server+".s.example", "root", identity.Identity{Subject: "okta/ana"})
 		if d := c.DecideAcrossRegions(c.Route("fleet"), r, func(string) bool { return true }); d.Allow != want {
-			t.Errorf("%s: %+v", server, d)
+			t.Errorf("server %s: decision = %+v, want Allow = %v", server, d, want)
 		}
 	}
 }

@@ -71,7 +71,8 @@ func TestRoutesWithAGateway(t *testing.T) {
 		_, err := resource.Parse("mesh.yaml",
 			[]byte("kind: Route\nname: t\nhosts: [t.example.com]\nupstreams: ["+tc.upstreams+"]\n"+tc.fields))
 		if (err != nil) != (tc.refused != "") || !strings.Contains(fmt.Sprint(err), tc.refused) {
-			t.Errorf("%s\n%s: %v, want %q", tc.upstreams, tc.fields, err, tc.refused)
+			t.Errorf("upstreams %s\n%s: got error %v, want %q (empty means no error)",
+				tc.upstreams, tc.fields, err, tc.refused)
 		}
 	}
 }
@@ -85,7 +86,7 @@ func TestNoPolicyOpensMySQLToAnyone(t *testing.T) {
 		r := loginAt("db.example.com", "a", identity.Identity{Subject: subject})
 		r.Anonymous = subject == ""
 		if c.Decide(c.Route("db"), r, nil).Allow != want {
-			t.Errorf("%q: want %t", subject, want)
+			t.Errorf("subject %q: wrong access decision, want Allow = %t", subject, want)
 		}
 	}
 }

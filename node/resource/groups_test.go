@@ -45,7 +45,7 @@ func TestSettingsOfAProviderForGroups(t *testing.T) {
 		}
 
 		if got := strings.Join(warnings, "\n"); !strings.Contains(got, test.want) || (got == "") != (test.want == "") {
-			t.Errorf("%s, group %s: %q, want %q", test.provider, test.group, got, test.want)
+			t.Errorf("%s, group %s: errors and warnings = %q, want %q", test.provider, test.group, got, test.want)
 		}
 	}
 }
@@ -79,7 +79,7 @@ func TestEntraGroupByNameGetsAWarning(t *testing.T) {
 		warnings, err := c.Review(docs, func(resource.Ref) bool { return true }, nil)
 		got := strings.Join(warnings, "\n")
 		if err != nil || !strings.Contains(got, test.want) || (got == "") != (test.want == "") {
-			t.Errorf("%s: got %q, %v; want %q", test.rules, got, err, test.want)
+			t.Errorf("%s: warnings = %q, error %v; want the warning %q", test.rules, got, err, test.want)
 		}
 	}
 }

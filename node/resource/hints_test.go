@@ -52,7 +52,7 @@ func TestNoHintForAKeyWidensAccess(t *testing.T) {
 	check := func(keys, switches []string) {
 		never := func(word, key string) {
 			if hint := names.Suggest(word, keys); strings.Contains(hint, fmt.Sprintf("mean %q", key)) {
-				t.Errorf("%s%s", word, hint)
+				t.Errorf("unknown key %s gets the hint %q, want no suggestion of %s", word, hint, key)
 			}
 		}
 
@@ -66,7 +66,7 @@ func TestNoHintForAKeyWidensAccess(t *testing.T) {
 		for _, key := range switches {
 			wide, known := widens[key]
 			if !known {
-				t.Errorf("say in widens whether %s widens access", key)
+				t.Errorf("the boolean field %s is missing from the map widens; add whether it widens access", key)
 			}
 			for i := 0; wide && i+2 <= len(key); i++ { // a word that differs in two letters may mean something else
 				never(key[:i]+"zz"+key[i+2:], key)
@@ -127,7 +127,7 @@ func TestNoErrorAboutARuleSuggestsAWiderOne(t *testing.T) {
 			_, err = config.Review(docs, func(resource.Ref) bool { return true }, nil)
 		}
 		if said := fmt.Sprint(err); !strings.Contains(said, want) || wider.MatchString(said) {
-			t.Errorf("%s\n%s\nwant %q, and nothing wider", text, said, want)
+			t.Errorf("%s\ngot error: %s\nwant it to contain %q and to suggest no wider rule", text, said, want)
 		}
 	}
 }

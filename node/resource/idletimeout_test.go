@@ -23,7 +23,7 @@ func TestIdleTimeoutValidation(t *testing.T) {
 
 		_, err := resource.Parse("mesh.yaml", file)
 		if got := fmt.Sprint(err, resource.FileWarnings("mesh.yaml", file)); !strings.Contains(got, tc.want) {
-			t.Errorf("%+v: the error and the warnings are %s", tc, got)
+			t.Errorf("case %+v: error and warnings = %s, want them to contain %q", tc, got, tc.want)
 		}
 	}
 }

@@ -39,7 +39,7 @@ func TestLogosAndIconsAreImagesThatLoadNothing(t *testing.T) {
 	var asPNG, asJPEG bytes.Buffer
 	picture := image.NewGray(image.Rect(0, 0, 4, 4))
 	if png.Encode(&asPNG, picture) != nil || jpeg.Encode(&asJPEG, picture, nil) != nil {
-		t.Fatal("no image")
+		t.Fatal("cannot encode the test image as PNG and JPEG")
 	}
 
 	pngURL, drawing := dataURL("image/png", asPNG.Bytes()), svg(`<path id="a" d="M0 0h1"/><use href="#a"/>`)
@@ -67,18 +67,18 @@ func TestLogosAndIconsAreImagesThatLoadNothing(t *testing.T) {
 		switch {
 		case test.refused != "":
 			if err == nil || strings.Count(err.Error(), test.refused) != 2 {
-				t.Errorf("%s: %v, want %q for the logo and for the icon", name, err, test.refused)
+				t.Errorf("%s: got error %v, want %q for both the logo and the icon", name, err, test.refused)
 			}
 		case err != nil:
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want none", name, err)
 		case c.Settings.Organization.LogoURL() != test.url || c.Route("db").IconURL() != test.url:
-			t.Errorf("%s: icon %q, want %q", name, c.Route("db").IconURL(), test.url)
+			t.Errorf("%s: icon URL = %q, want %q for both the icon and the logo", name, c.Route("db").IconURL(), test.url)
 		}
 	}
 
 	large := svg(strings.Repeat("<g/>", 5<<10))
 	if _, err := withImages(large, large); err == nil || strings.Contains(err.Error(), "organization.logo") {
-		t.Errorf("20 KiB: %v, want that only the icon is refused", err)
+		t.Errorf("image of 20 KiB: got error %v, want only the icon refused", err)
 	}
 }
 
@@ -88,7 +88,7 @@ func TestAnIconMayBeAFewCharacters(t *testing.T) {
 		"Wiki": false, " ": false, "a\u202e": false, "\u0301": false, "a" + strings.Repeat("\u0301", 30): false} {
 		c, err := withImages("", icon)
 		if (err == nil) != valid || valid && c.Route("db").IconURL() != "" {
-			t.Errorf("icon %q: %v, want valid: %t, and no image", icon, err, valid)
+			t.Errorf("icon %q: got error %v, want valid = %t and no image URL", icon, err, valid)
 		}
 	}
 }
@@ -100,7 +100,7 @@ func FuzzImage(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		_, _ = withImages(text, text) // it must not panic
 		if url := (resource.Organization{Logo: text}).LogoURL(); !shape.MatchString(url) {
-			t.Errorf("URL %q", url)
+			t.Errorf("LogoURL = %q, want it empty or a base64 data URL of an image", url)
 		}
 	})
 }

@@ -34,7 +34,7 @@ func TestKubernetesFields(t *testing.T) {
 	} {
 		_, err := clusterRoute(fields)
 		if (err == nil) != (refused == "") || err != nil && !strings.Contains(err.Error(), refused) {
-			t.Errorf("%s: %v, want %q", fields, err, refused)
+			t.Errorf("%s: got error %v, want %q (empty means no error)", fields, err, refused)
 		}
 	}
 }
@@ -70,14 +70,14 @@ func TestReadingKubernetesOpensNoConnection(t *testing.T) {
 	} {
 		for _, method := range []string{"GET", "HEAD", "OPTIONS"} {
 			if got := allows("service/ci", method, path); got != want {
-				t.Errorf("%s %s: allowed %t", method, path, got)
+				t.Errorf("%s %s: allowed = %t, want %t", method, path, got, want)
 			}
 		}
 	}
 
 	for _, subject := range []string{"", "service/ci "} { // the trailing space would be lost in an HTTP header
 		if allows(subject, "GET", pods) {
-			t.Errorf("the subject %q is allowed, and cannot be impersonated", subject)
+			t.Errorf("subject %q is allowed, want it denied because it cannot be impersonated", subject)
 		}
 	}
 }
@@ -95,7 +95,7 @@ func TestKubernetesProxyToken(t *testing.T) {
 		_, err := resource.Parse("mesh.yaml", []byte("{kind: Route, name: prod, hosts: [k8s.example.com], "+
 			"kubernetes: {proxy_token: prod}, "+fields+"}"))
 		if (err == nil) != (refused == "") || err != nil && !strings.Contains(err.Error(), refused) {
-			t.Errorf("%s: %v, want %q", fields, err, refused)
+			t.Errorf("%s: got error %v, want %q (empty means no error)", fields, err, refused)
 		}
 	}
 }

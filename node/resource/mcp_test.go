@@ -38,9 +38,9 @@ func TestMCPFields(t *testing.T) {
 		docs, err := resource.Parse("mesh.yaml", []byte("{kind: Route, name: t, hosts: [t.example.com], "+fields+"}"))
 		switch {
 		case refused != "" && (err == nil || !strings.Contains(err.Error(), refused)):
-			t.Errorf("%.100s: %v, want %q", fields, err, refused)
+			t.Errorf("%.100s: got error %v, want one that contains %q", fields, err, refused)
 		case refused == "" && (err != nil || docs[0].Spec.(*resource.Route).MCP == nil):
-			t.Errorf("%s: %v, want a route with mcp", fields, err)
+			t.Errorf("%s: got error %v, want a valid route with mcp", fields, err)
 		}
 	}
 }

@@ -25,7 +25,7 @@ func TestRulesNeedAProtocolWithToolsOrAccounts(t *testing.T) {
 	} {
 		_, err := resource.Parse("mesh.yaml", []byte(toolRoute+fields))
 		if (err != nil) != (refused != "") || !strings.Contains(fmt.Sprint(err), refused) {
-			t.Errorf("%s: %v, want %q", fields, err, refused)
+			t.Errorf("%s: got error %v, want %q (empty means no error)", fields, err, refused)
 		}
 	}
 }
@@ -66,7 +66,7 @@ func TestReviewOfCedarThatReadsTools(t *testing.T) {
 		warnings, err := config.Review(docs, func(ref resource.Ref) bool { return ref.Kind == c.changed }, nil)
 		said := fmt.Sprint(warnings, err)
 		if (err != nil) != c.refused || !strings.Contains(said, c.says) || c.says == "" && len(warnings) > 0 {
-			t.Errorf("%+v: %s", c, said)
+			t.Errorf("case %+v: Review = %s, want refused = %v and the text %q", c, said, c.refused, c.says)
 		}
 	}
 }
@@ -81,7 +81,7 @@ func TestAPlainRouteLeadsToNoMCPServerByAFormat(t *testing.T) {
 		r := policy.Request{Anonymous: true, Method: "POST", Host: "t.example.com", Path: path, Region: "eu",
 			SourceIP: netip.MustParseAddr("192.0.2.1"), Now: time.Unix(1, 0)}
 		if d := config.Decide(config.Match(r.Host, path), r, nil); d.Allow != want {
-			t.Errorf("%s: %s", path, d.Reason)
+			t.Errorf("%s: wrong access decision (reason %q), want Allow = %v", path, d.Reason, want)
 		}
 	}
 }

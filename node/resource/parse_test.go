@@ -85,7 +85,7 @@ func TestEveryKindParsesAndCompiles(t *testing.T) {
 		t.Fatal(err)
 	}
 	if len(docs) != len(resource.Kinds()) {
-		t.Fatalf("%d documents, want one of each of %d kinds", len(docs), len(resource.Kinds()))
+		t.Fatalf("Parse returned %d documents, want one for each of the %d kinds", len(docs), len(resource.Kinds()))
 	}
 
 	c, err := resource.Compile(docs, []string{"eu-west"})
@@ -96,14 +96,15 @@ func TestEveryKindParsesAndCompiles(t *testing.T) {
 	r := c.Route("billing")
 	if r == nil || r.Source() != "mesh.yaml:44" || !r.DenyStale() || !r.BeforeForward() ||
 		!r.ServeUnrecorded() || !r.Permits("semicolon") || r.Permits("double_slash") {
-		t.Errorf("route: %+v", r)
+		t.Errorf("route billing = %+v, want the source mesh.yaml:44 and the staleness, audit and allow_paths settings of the YAML",
+			r)
 	}
 	if p, err := c.Provider(r); err != nil || p.Name != "okta" {
-		t.Errorf("provider: %v, %v", p, err)
+		t.Errorf("Provider = %v, error %v; want okta", p, err)
 	}
 	if c.Settings.AssertionKeyRotation != resource.Duration(resource.DefaultKeyRotation) ||
 		c.Digest == [32]byte{} {
-		t.Errorf("settings: %+v", c.Settings)
+		t.Errorf("settings = %+v, want the default assertion key rotation and a non-zero digest", c.Settings)
 	}
 }
 
@@ -117,11 +118,11 @@ func TestCanonicalJSONComesBackTheSame(t *testing.T) {
 	for _, d := range docs {
 		again, err := resource.FromJSON(d.Ref(), d.JSON, d.Source)
 		if err != nil {
-			t.Errorf("%s: %v", d.Ref(), err)
+			t.Errorf("FromJSON(%s): %v", d.Ref(), err)
 			continue
 		}
 		if again.Hash != d.Hash || again.Source != d.Source || !cmp.Equal(again.JSON, d.JSON) {
-			t.Errorf("%s: %s came back as %s", d.Ref(), d.JSON, again.JSON)
+			t.Errorf("%s: the round trip turned %s into %s, want the same JSON, hash and source", d.Ref(), d.JSON, again.JSON)
 		}
 	}
 }
@@ -147,7 +148,7 @@ func TestFromJSONRefuses(t *testing.T) {
 		"unknown kind":         {resource.Ref{Kind: "Rout", Name: "z"}, `{"kind":"Rout","name":"z"}`},
 	} {
 		if d, err := resource.FromJSON(tc.ref, []byte(tc.spec), "x:1"); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %+v, %v, want invalid", name, d.JSON, err)
+			t.Errorf("%s: FromJSON = %+v, error %v; want an Invalid error", name, d.JSON, err)
 		}
 	}
 }
@@ -210,7 +211,7 @@ func TestParseRefuses(t *testing.T) {
 			t.Parallel()
 			_, err := resource.Parse("m.yaml", []byte(tc.yaml))
 			if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.want) {
-				t.Errorf("%.300v, want invalid, with %q", err, tc.want)
+				t.Errorf("Parse: got error %.300v, want an Invalid error that contains %q", err, tc.want)
 			}
 		})
 	}
@@ -229,7 +230,7 @@ func TestAllProblemsAtOnce(t *testing.T) {
 	for _, want := range []string{`m.yaml:1: Zone/Z: name "Z"`, `m.yaml:4: Service/s: groups "X"`,
 		"m.yaml:11: kind"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%v, want %q in it", err, want)
+			t.Errorf("Parse: got error %v, want it to contain %q", err, want)
 		}
 	}
 }
@@ -239,13 +240,13 @@ func TestCanonicalKind(t *testing.T) {
 	for in, want := range map[string]string{"route": "Route", "Routes": "Route", "policies": "Policy",
 		"identityproviders": "IdentityProvider"} {
 		if got, err := resource.CanonicalKind(in); err != nil || got != want {
-			t.Errorf("%s: %s, %v", in, got, err)
+			t.Errorf("CanonicalKind(%q) = %q, error %v; want %q", in, got, err, want)
 		}
 	}
 
 	if _, err := resource.CanonicalKind("rout"); err == nil ||
 		!strings.Contains(err.Error(), `did you mean "Route"`) {
-		t.Errorf("rout: %v", err)
+		t.Errorf("CanonicalKind(\"rout\"): got error %v, want a suggestion of Route", err)
 	}
 }
 
@@ -258,7 +259,7 @@ func FuzzParse(f *testing.F) {
 		docs, err := resource.Parse("f.yaml", data)
 		if err != nil {
 			if !fault.Is(err, fault.Invalid) {
-				t.Fatalf("%v is no Invalid", err)
+				t.Fatalf("Parse: got error %v, want kind Invalid", err)
 			}
 			return
 		}
@@ -266,7 +267,7 @@ func FuzzParse(f *testing.F) {
 		for _, d := range docs { // the replicated state must accept every parsed document too, with the same hash
 			again, err := resource.FromJSON(d.Ref(), d.JSON, d.Source)
 			if err != nil || again.Hash != d.Hash {
-				t.Fatalf("%s: %s: %v", d.Ref(), d.JSON, err)
+				t.Fatalf("FromJSON(%s, %s): error %v; want no error and the same hash", d.Ref(), d.JSON, err)
 			}
 		}
 	})
@@ -285,14 +286,14 @@ func FuzzFromJSON(f *testing.F) {
 		d, err := resource.FromJSON(resource.Ref{Kind: kind, Name: name}, spec, "f:1")
 		if err != nil {
 			if !fault.Is(err, fault.Invalid) {
-				t.Fatalf("%v is no Invalid", err)
+				t.Fatalf("FromJSON: got error %v, want kind Invalid", err)
 			}
 			return
 		}
 
 		again, err := resource.FromJSON(d.Ref(), d.JSON, "f:1")
 		if err != nil || again.Hash != d.Hash {
-			t.Fatalf("%s came back as %s: %v", d.JSON, again.JSON, err)
+			t.Fatalf("the round trip turned %s into %s (error %v), want the same hash", d.JSON, again.JSON, err)
 		}
 		_, _ = resource.Compile([]resource.Document{d}, nil) // it may return an error, but must not panic
 	})

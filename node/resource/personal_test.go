@@ -64,7 +64,8 @@ func TestWhoseAccountANameIs(t *testing.T) {
 		c, _ := compileText(t, fleetOf(template, tc.route+allowOwn))
 		d := c.Decide(c.Route("fleet"), loginAt("a.s.example", tc.account, tc.who), nil)
 		if d.Allow != (tc.why == "") || !strings.Contains(d.Reason, tc.why) {
-			t.Errorf("%+v as %s: %+v, want %q", tc.who, tc.account, d, tc.why)
+			t.Errorf("%+v logging in as %s: decision = %+v, want the denial reason %q (empty means allowed)",
+				tc.who, tc.account, d, tc.why)
 		}
 	}
 }
@@ -105,7 +106,7 @@ func TestOnlyARuleThatNamesItGrantsThePersonalAccount(t *testing.T) {
 		c, _ := compileText(t, fleetOf(template, byDomain+tc.rules)+tc.cedar)
 		r := loginAt("a.s.example", "ana", ana)
 		if d := c.Decide(c.Route("fleet"), r, nil); d.Allow != tc.want {
-			t.Errorf("%s %s: %+v", tc.rules, tc.cedar, d)
+			t.Errorf("rules %s %s: decision = %+v, want Allow = %v", tc.rules, tc.cedar, d, tc.want)
 		}
 
 		c.Route("fleet").Address(&r)
@@ -115,7 +116,8 @@ func TestOnlyARuleThatNamesItGrantsThePersonalAccount(t *testing.T) {
 			applies[check.Policy.Forbid] = applies[check.Policy.Forbid] || check.Applies
 		}
 		if err != nil || (applies[false] && !applies[true]) != tc.want {
-			t.Errorf("%s %s is explained as %+v: %v", tc.rules, tc.cedar, why, err)
+			t.Errorf("rules %s %s: Explain = %+v, error %v; want it to agree with Allow = %v",
+				tc.rules, tc.cedar, why, err, tc.want)
 		}
 	}
 }
@@ -146,7 +148,8 @@ func TestPersonalAccountsAreChecked(t *testing.T) {
 		corp(`oidc: {issuer: "https://login.microsoftonline.com/common/v2.0",`): "each tenant of corp",
 	} {
 		if _, got, said := applyAfter(nil, text); got != refused || !strings.Contains(said, says) {
-			t.Errorf("%s is %s with %q, want %q", text[strings.LastIndex(text, "upstreams"):], got, said, says)
+			t.Errorf("%s: apply result = %s with %q, want it refused with %q",
+				text[strings.LastIndex(text, "upstreams"):], got, said, says)
 		}
 	}
 }
@@ -163,7 +166,7 @@ func TestRulesForAccountsAreHeldAgainstTheRoute(t *testing.T) {
 		", allow: [{groups: [okta/a], accounts: [an*]}]":             {want: warned, says: "lists no such account"},
 	} {
 		if _, got, said := applyAfter(nil, fleetOf(template, byDomain+rules)); got != want.want || !strings.Contains(said, want.says) {
-			t.Errorf("%s is %s with %q", rules, got, said)
+			t.Errorf("rules %s: apply result = %s with %q, want %s with %q", rules, got, said, want.want, want.says)
 		}
 	}
 }

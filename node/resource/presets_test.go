@@ -29,21 +29,21 @@ func TestAPresetFillsInWhatTheResourceLeavesOut(t *testing.T) {
 		docs, err := resource.Parse("mesh.yaml", []byte("kind: IdentityProvider\nname: p\npreset: "+name+
 			"\noidc:\n  client_id: c\n  client_secret: {secret: s}\n  "+fields+"\n"))
 		if err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("preset %s: Parse: %v", name, err)
 			continue
 		}
 		config, err := resource.Compile(docs, nil)
 		if err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("preset %s: Compile: %v", name, err)
 			continue
 		}
 
 		test.want.ClientID, test.want.ClientSecret.Secret = "c", "s"
 		if diff := cmp.Diff(test.want, config.Providers["p"].OIDC); diff != "" {
-			t.Errorf("%s (-want +got):\n%s", name, diff)
+			t.Errorf("preset %s: OIDC settings differ (-want +got):\n%s", name, diff)
 		}
 		if written := docs[0].Spec.(*resource.IdentityProvider); written.OIDC.GroupsClaim == "realm_access.roles" {
-			t.Errorf("%s: what the administrator wrote was changed", name)
+			t.Errorf("preset %s: Compile wrote the preset's groups claim into the document, want the document unchanged", name)
 		}
 	}
 }
@@ -59,7 +59,7 @@ func TestAPresetSaysWhatIsMissing(t *testing.T) {
 	} {
 		_, err := resource.Parse("mesh.yaml", []byte("kind: IdentityProvider\nname: p\n"+yaml+"\n"))
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%q: %v, want %q", yaml, err, want)
+			t.Errorf("Parse(%q): got error %v, want one that contains %q", yaml, err, want)
 		}
 	}
 }

@@ -32,12 +32,13 @@ func TestRateIsStoredAsItIsWritten(t *testing.T) {
 
 		stored, err := resource.FromJSON(docs[0].Ref(), docs[0].JSON, "")
 		if err != nil || !strings.Contains(string(stored.JSON), `"rate":"`+text+`"`) {
-			t.Fatalf("%s: %s, %v", text, stored.JSON, err)
+			t.Fatalf("rate %s: stored JSON = %s, error %v; want the same text", text, stored.JSON, err)
 		}
 
 		got := stored.Spec.(*resource.Route).Rate
 		if got.Requests() != want.requests || got.Period() != want.period {
-			t.Errorf("%s is %d in %s", text, got.Requests(), got.Period())
+			t.Errorf("rate %s = %d requests per %s, want %d per %s",
+				text, got.Requests(), got.Period(), want.requests, want.period)
 		}
 	}
 }
@@ -49,7 +50,8 @@ func TestBadRateNamesTheFieldAndAnExample(t *testing.T) {
 		_, err := parseRate("http://a", text)
 		if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), "mesh.yaml:5:7: rate: ") ||
 			!strings.Contains(err.Error(), "such as 60/m") || len(err.Error()) > 250 {
-			t.Errorf("%.20s: %v", text, err)
+			t.Errorf("rate %.20s: got error %v, want an Invalid error of at most 250 bytes with the position, the field and an example",
+				text, err)
 		}
 	}
 }
@@ -63,12 +65,13 @@ func FuzzRate(f *testing.F) {
 		var rate resource.Rate
 		if err := rate.UnmarshalText([]byte(text)); err != nil {
 			if !fault.Is(err, fault.Invalid) || rate != (resource.Rate{}) {
-				t.Fatalf("%q became %q: %v", text, rate, err)
+				t.Fatalf("UnmarshalText(%q) = %q, error %v; want the zero rate and an Invalid error", text, rate, err)
 			}
 			return
 		}
 		if rate.String() != text || rate.Requests() < 1 || rate.Period() < time.Duration(rate.Requests()) {
-			t.Fatalf("%q became %d in %s", text, rate.Requests(), rate.Period())
+			t.Fatalf("rate %q = %d requests per %s, want it to round-trip, with at least one request and at most one per nanosecond",
+				text, rate.Requests(), rate.Period())
 		}
 	})
 }

@@ -79,7 +79,8 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 			said := fmt.Sprint(warnings, err)
 			if (err != nil) != (changed && c.refused) || !strings.Contains(said, c.says) ||
 				c.says == "" && len(warnings) > 0 || strings.Contains(said, "SECRET") {
-				t.Errorf("%s, changed %v: %s", c.text, changed, said)
+				t.Errorf("%s (changed: %v): Review = %s, want the text %q without the secret, and an error only for a changed, invalid resource",
+					c.text, changed, said, c.says)
 			}
 		}
 	}
@@ -115,7 +116,7 @@ func TestNoCertificateOfCAIsLeftOut(t *testing.T) {
 				_, err = config.Review(docs, func(resource.Ref) bool { return true }, nil)
 			}
 			if !strings.Contains(fmt.Sprint(err), says) {
-				t.Errorf("%.25q: %v, want %q", text, err, says)
+				t.Errorf("document %.25q: got error %v, want %q", text, err, says)
 			}
 		}
 	}
@@ -127,6 +128,6 @@ func TestWeightZeroIsRefused(t *testing.T) {
 	_, err := resource.Parse("mesh.yaml",
 		[]byte("kind: Route\nname: r\nhosts: [r.example.com]\nupstreams: [{url: 'http://a', weight: 0}]\n"))
 	if err == nil || !strings.Contains(err.Error(), "weight: must be at least 1") {
-		t.Error(err)
+		t.Errorf("Parse: got error %v, want \"weight: must be at least 1\"", err)
 	}
 }

@@ -54,16 +54,17 @@ func TestInterruptedReviewCachesNoPartialResult(t *testing.T) {
 	want, err := reviewUnchanged(whole, flawedRoutes(2), flawedRoutes(routes))
 	checks := plenty - whole.left
 	if err != nil || len(want) != routes*searches || checks < routes*searches {
-		t.Fatalf("%d checks of the context, findings %q, error %v", checks, want, err)
+		t.Fatalf("complete review: %d context checks, findings %q, error %v; want at least 9 checks, 9 findings and no error",
+			checks, want, err)
 	}
 
 	for n := range checks {
 		before, after := flawedRoutes(2), flawedRoutes(routes)
 		if got, err := reviewUnchanged(&countdown{t.Context(), n}, before, after); len(got) > 0 || !errors.Is(err, context.Canceled) {
-			t.Errorf("canceled after %d checks: got %q and %v", n, got, err)
+			t.Errorf("review canceled after %d checks: findings %q, error %v; want none and context.Canceled", n, got, err)
 		}
 		if got, _ := reviewUnchanged(t.Context(), before, after); !slices.Equal(got, want) {
-			t.Errorf("after an interruption at check %d: got %q, want %q", n, got, want)
+			t.Errorf("review after an interruption at check %d: findings %q, want %q", n, got, want)
 		}
 	}
 }
@@ -79,6 +80,7 @@ func TestCanceledReviewSkipsItsSearches(t *testing.T) {
 	}
 
 	if whole, canceled := work(t.Context()), work(&countdown{t.Context(), 0}); canceled > whole/20 {
-		t.Errorf("a canceled review made %.0f of %.0f allocations", canceled, whole)
+		t.Errorf("a canceled review made %.0f allocations, want at most 5%% of the %.0f of a complete review",
+			canceled, whole)
 	}
 }

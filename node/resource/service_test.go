@@ -58,7 +58,7 @@ func TestATokenMustSayWhoseItIs(t *testing.T) {
 			_, err := resource.Parse("m.yaml", []byte("kind: Service\nname: s\ntokens:\n- {"+token+"}\n"))
 			if want == "" && err != nil || want != "" && (!fault.Is(err, fault.Invalid) ||
 				!strings.Contains(err.Error(), want)) {
-				t.Errorf("%v, want %q", err, want)
+				t.Errorf("Parse: got error %v, want an Invalid error with %q (empty means no error)", err, want)
 			}
 		})
 	}
@@ -70,9 +70,9 @@ func TestTwoServicesCannotHaveTheSameTokens(t *testing.T) {
 	two := "---\n" + strings.Replace(one, "name: a", "name: b", 1)
 	if _, err := compile(t, one+two); !fault.Is(err, fault.Invalid) ||
 		!strings.Contains(err.Error(), "Service/b: tokens[0]: these tokens already belong to Service/a") {
-		t.Error(err)
+		t.Errorf("Compile with the same token rule in two services: got error %v, want a conflict with Service/a", err)
 	}
 	if _, err := compile(t, one+strings.Replace(two, "a: b", "a: c", 1)); err != nil {
-		t.Error(err)
+		t.Errorf("Compile with different token rules: got error %v, want none", err)
 	}
 }

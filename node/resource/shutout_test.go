@@ -42,7 +42,7 @@ func TestARouteWithoutProviders(t *testing.T) {
 		got := strings.Repeat("apply ", len(applied)) + strings.Repeat("route ", len(c.MissingProviders())) +
 			strings.Repeat("rule ", len(c.RuleWarnings()))
 		if err != nil || strings.TrimSpace(got) != want {
-			t.Errorf("%s: %q, want %q: %q, %v", text, got, want, applied, err)
+			t.Errorf("%s: warning sources = %q, want %q (Review returned %q, error %v)", text, got, want, applied, err)
 		}
 	}
 }
@@ -69,7 +69,7 @@ func TestMisspeltOnlyIfNoRuleAdmitsAnotherUser(t *testing.T) {
 			t.Fatal(text, err)
 		}
 		if got := c.Misspelt(map[string]bool{"okta/engineering": true, "okta/finance": true}); len(got) != want {
-			t.Errorf("%s: %q, want %d", text, got, want)
+			t.Errorf("%s: Misspelt = %q, want %d entries", text, got, want)
 		}
 	}
 }

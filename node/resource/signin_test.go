@@ -26,12 +26,12 @@ func TestTheDomainOfTwoHostsIsOneThatBrowsersTake(t *testing.T) {
 		} {
 			by, domain := s.ReturnHost(hosts[1])
 			if domain != want || (by == hosts[0]) != (want != "") {
-				t.Errorf("%q: %q by %q, want %q", hosts, domain, by, want)
+				t.Errorf("hosts %q: ReturnHost = domain %q via host %q, want domain %q", hosts, domain, by, want)
 			}
 		}
 
 		if _, got := (&resource.Settings{SignInHost: hosts[1]}).ReturnHost(hosts[0]); got != want {
-			t.Errorf("%q, the other way round: %q, want %q", hosts, got, want)
+			t.Errorf("hosts %q in reverse order: ReturnHost = domain %q, want %q", hosts, got, want)
 		}
 	}
 }

@@ -93,7 +93,7 @@ func TestACRThatEntraCannotBeAskedFor(t *testing.T) {
 			tc.providers + "], allow: [{" + tc.rule + "}]}\n" + tc.more
 		c, got, said := applyAfter(nil, slipMesh+providers+route)
 		if got == refused {
-			t.Fatalf("%s: %s", route, said)
+			t.Fatalf("apply refused %s: %s", route, said)
 		}
 
 		wantOnly(t, "apply of "+route, said, tc.want)
@@ -155,7 +155,7 @@ func TestPersonalAccountsThatNobodyHas(t *testing.T) {
 		warnings := must.Get(c.Review(docs, func(resource.Ref) bool { return true }, tc.known))
 		wantOnly(t, tc.source, strings.Join(warnings, "\n"), tc.want)
 		if status := statusOf(c); (status != "") != tc.lasting {
-			t.Errorf("%s: status says %q", tc.source, status)
+			t.Errorf("%s: status warnings = %q, want a warning: %v", tc.source, status, tc.lasting)
 		}
 	}
 }

@@ -49,12 +49,12 @@ func TestOnlyAValueThatAChangeAddsIsRefused(t *testing.T) {
 		before, _ := compileText(t, c.before) // compile without a review, as a node loads a stored configuration
 		after, got, said := applyAfter(before, c.after)
 		if got != c.want || !strings.Contains(said, c.says) {
-			t.Errorf("%s: %s: %s", name, got, said)
+			t.Errorf("%s: apply result = %s with %q, want %s with %q", name, got, said, c.want, c.says)
 		}
 
 		status := after.RuleWarnings()
 		if (len(status) == 0) != (c.status == "") || !strings.Contains(fmt.Sprint(status), c.status) {
-			t.Errorf("%s: status: %s", name, status)
+			t.Errorf("%s: status warnings = %s, want %q", name, status, c.status)
 		}
 	}
 }
@@ -75,12 +75,14 @@ func TestEachValueOfLongListsIsChecked(t *testing.T) {
 
 	_, got, said := applyAfter(nil, withRule("prom", "{"+lists+"paths: ["+numbered(500, "/prom/%d/")+", /last/]}"))
 	if got != refused || strings.Count(said, "\n") > 0 || !strings.Contains(said, `"/last/"`) {
-		t.Errorf("the last path is wrong: %s: %s", got, said)
+		t.Errorf("one wrong path at the end: apply result = %s with %q, want a one-line refusal that names /last/",
+			got, said)
 	}
 
 	_, got, said = applyAfter(nil, withRule("prom", "{"+lists+"paths: ["+numbered(500, "/%d/")+"]}"))
 	if got != refused || !strings.HasSuffix(said, "Route/prom: and 490 more values") {
-		t.Errorf("all paths are wrong: %s: %s", got, said)
+		t.Errorf("500 wrong paths: apply result = %s with %q, want a refusal that ends with \"and 490 more values\"",
+			got, said)
 	}
 }
 
@@ -94,7 +96,7 @@ func TestARuleThatIsTooHardIsNamedAndNotRefused(t *testing.T) {
 	}
 	rule += `when { ["X", "Y", "Z"].contains(context.http.method) }`
 	if _, got, said := applyAfter(nil, withRule("ssh", rule)); got != warned || !strings.Contains(said, "too many") {
-		t.Errorf("%s: %s", got, said)
+		t.Errorf("apply result = %s with %q, want a warning with \"too many\"", got, said)
 	}
 }
 
@@ -129,7 +131,7 @@ func TestAChangeDoesNotSearchTheOtherRoutesAgain(t *testing.T) {
 	}
 
 	if saved := (allocations(nil) - allocations(before)) / 200; saved < 50 {
-		t.Errorf("it saves %.0f allocations for each route", saved)
+		t.Errorf("passing the previous configuration saves %.0f allocations per route, want at least 50", saved)
 	}
 }
 

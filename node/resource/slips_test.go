@@ -351,7 +351,8 @@ func TestSlipsAreRefusedOrNamed(t *testing.T) {
 			for _, s := range slips {
 				_, got, said := applyAfter(nil, withRule(s.where, s.rule))
 				if got != s.want || !strings.Contains(said, s.says) || strings.Count(said, "matches no") > 1 {
-					t.Errorf("%s: %s at %q: %s: %s\nwant %s: %s", name, s.rule, s.where, got, said, s.want, s.says)
+					t.Errorf("%s: rule %s at %q: apply result = %s: %s\nwant %s with %q, and \"matches no\" at most once",
+						name, s.rule, s.where, got, said, s.want, s.says)
 				}
 			}
 		}
@@ -362,7 +363,8 @@ func TestEveryFieldAndAttributeHasASlip(t *testing.T) {
 	t.Parallel()
 	check := func(name, word string, slips []slip) {
 		if !slices.ContainsFunc(slips, func(s slip) bool { return s.want != silent && strings.Contains(s.rule, word) }) {
-			t.Errorf("%s: add a deny or forbid with a slip in it to slips_test.go, and let apply notice it", name)
+			t.Errorf("%s has no test case: add a mistaken deny or forbid rule to slips_test.go, and make apply report it",
+				name)
 		}
 	}
 
@@ -377,7 +379,7 @@ func TestEveryFieldAndAttributeHasASlip(t *testing.T) {
 		if dot := strings.LastIndex(name, "."); dot > 0 { // the review's request search must know the attribute too
 			rule := name[:dot] + " has " + name[dot+1:]
 			if _, got, said := applyAfter(nil, withRule("", rule)); got != silent {
-				t.Errorf("%s: %s", rule, said)
+				t.Errorf("condition %s: apply said %q, want no message", rule, said)
 			}
 		}
 	}
@@ -445,7 +447,7 @@ func TestSensibleDeniesAreAppliedWithoutAWord(t *testing.T) {
 	} {
 		for _, rule := range rules {
 			if _, got, said := applyAfter(nil, withRule(where, rule)); got != silent {
-				t.Errorf("%s at %q: %s", rule, where, said)
+				t.Errorf("rule %s at %q: apply said %q, want no message", rule, where, said)
 			}
 		}
 	}

@@ -37,19 +37,20 @@ func TestAnSSHRouteLeadsToOneServer(t *testing.T) {
 			"upstreams: [" + c.upstreams + "]}"
 		_, got, said := applyAfter(nil, text)
 		if got != c.want {
-			t.Errorf("%s: %s, want %s: %s", name, got, c.want, said)
+			t.Errorf("%s: apply result = %s, want %s; message: %s", name, got, c.want, said)
 		}
 
 		stored, _ := compileText(t, text)
 		_, got, saidAgain := applyAfter(stored, text)
 		if got == refused {
-			t.Errorf("%s: the stored route stops other changes: %s", name, saidAgain)
+			t.Errorf("%s: apply refused the route although it was already stored, which would block other changes: %s",
+				name, saidAgain)
 		}
 
 		for who, says := range map[string]string{"apply": said, "another apply": saidAgain,
 			"status": fmt.Sprint(stored.RuleWarnings())} {
 			if strings.Contains(says, "its own route and host") != (c.want != silent) {
-				t.Errorf("%s: %s says %s", name, who, says)
+				t.Errorf("%s: %s said %q, want the hint \"its own route and host\" unless the result is silent", name, who, says)
 			}
 		}
 	}

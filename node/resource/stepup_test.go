@@ -81,7 +81,7 @@ func TestStepUps(t *testing.T) {
 
 			config, got, said := applyAfter(nil, text)
 			if got == refused {
-				t.Fatal(said)
+				t.Fatalf("apply refused the configuration: %s", said)
 			}
 
 			who := identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"}, AMR: []string{"mfa"},
@@ -95,7 +95,7 @@ func TestStepUps(t *testing.T) {
 					Host: "app.example.com", SourceIP: netip.MustParseAddr("192.0.2.1"), Region: "eu", Now: now}).Allow
 			}
 			if allowed(who) {
-				t.Fatal("the user needs no step-up")
+				t.Fatal("the user is allowed without a step-up, so the case tests nothing")
 			}
 
 			var ways []string
@@ -103,7 +103,7 @@ func TestStepUps(t *testing.T) {
 				ways = append(ways, way.String())
 			}
 			if got := strings.Join(ways, " "); got != tc.want {
-				t.Errorf("the ways are %q, want %q", got, tc.want)
+				t.Errorf("StepUps = %q, want %q", got, tc.want)
 			}
 		})
 	}

@@ -63,7 +63,7 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 
 		config, _, err := applied(yaml)
 		if config == nil {
-			t.Fatalf("%s: %v", c.route, err)
+			t.Fatalf("compile the route %s: %v", c.route, err)
 		}
 
 		var got []string
@@ -71,7 +71,7 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 			got = append(got, opened.Rights...)
 		}
 		if strings.Join(got, "; ") != c.want {
-			t.Errorf("%s: %q, want %q", c.route, got, c.want)
+			t.Errorf("%s: rights from Opens = %q, want %q", c.route, got, c.want)
 		}
 	}
 }
@@ -109,7 +109,7 @@ func TestWhatApplyRefusesOfTemporaryGroups(t *testing.T) {
 	} {
 		_, warnings, err := applied(strings.Replace(temporaryYAML, tc[0], tc[1], 1))
 		if tc[2] == "" && (err != nil || len(warnings) > 0) || tc[2] != "" && (err == nil || !strings.Contains(err.Error(), tc[2])) {
-			t.Errorf("%s: %v and %q, want %q", tc[1], err, warnings, tc[2])
+			t.Errorf("%s: got error %v and warnings %q, want the error %q (empty means neither)", tc[1], err, warnings, tc[2])
 		}
 	}
 }
@@ -119,12 +119,13 @@ func TestApplyWarnsOfApproversWithoutASecondFactor(t *testing.T) {
 	yaml := strings.Replace(temporaryYAML, "[okta/leads]", "[okta/leads, github/acme]", 1) +
 		"---\n{kind: IdentityProvider, name: github, preset: github, oidc: {client_id: c, client_secret: {secret: s}}}"
 	if _, warnings, err := applied(yaml); err != nil || len(warnings) > 0 {
-		t.Errorf("without approver_mfa: %v, %q", err, warnings)
+		t.Errorf("without approver_mfa: got error %v and warnings %q, want neither", err, warnings)
 	}
 
 	_, warnings, err := applied(strings.Replace(yaml, "max: 4h", "max: 4h, approver_mfa: 10m", 1))
 	if err != nil || len(warnings) != 1 || !strings.Contains(warnings[0], "nobody in github/acme can approve") {
-		t.Errorf("%v, %q", err, warnings)
+		t.Errorf("with approver_mfa: got error %v and warnings %q, want one warning that github/acme cannot approve",
+			err, warnings)
 	}
 }
 
@@ -133,7 +134,7 @@ func TestAProviderNamedTemporaryStillWorks(t *testing.T) {
 	t.Parallel()
 	documents := strings.Split(strings.ReplaceAll(temporaryYAML, "okta", "temporary"), "---")
 	if _, warnings, err := applied(documents[0] + "---" + documents[1] + "---" + documents[3]); err != nil || len(warnings) > 0 {
-		t.Errorf("%v, %q", err, warnings)
+		t.Errorf("got error %v and warnings %q, want neither", err, warnings)
 	}
 }
 
@@ -145,16 +146,16 @@ func TestNobodyCanClaimATemporaryGroup(t *testing.T) {
 	}
 
 	if (identity.Identity{Subject: "okta/ana", Groups: []string{"temporary/root"}}).Validate() == nil {
-		t.Error("a provider or a token can name the group")
+		t.Error("Validate accepted a provider's identity with the group temporary/root, want an error")
 	}
 
 	service := identity.Service("ci", []string{"temporary/root"})
 	if len(c.Policy.Matched("app", service.Groups)) > 0 || c.MayAsk(&service, "root") {
-		t.Errorf("a service is in %q", service.Groups)
+		t.Errorf("a service with the groups %q matches or may request the temporary group, want neither", service.Groups)
 	}
 
 	// The session of a user with many groups keeps only the groups that the policy names.
 	if !c.Policy.Names("okta/eng") || !c.Policy.Names("okta/leads") {
-		t.Error("sessions may leave out the requesters or the approvers")
+		t.Error("the policy does not name okta/eng and okta/leads, so sessions could drop the requesters' or approvers' group")
 	}
 }

@@ -32,7 +32,7 @@ func configurationOf(t *testing.T, text string) *resource.Configuration {
 func wantWarning(t *testing.T, warnings []string, want string) {
 	t.Helper()
 	if got := strings.Join(warnings, "\n"); !strings.Contains(got, want) || want == "" && got != "" {
-		t.Errorf("warnings %q, want %q", warnings, want)
+		t.Errorf("warnings = %q, want %q", warnings, want)
 	}
 }
 

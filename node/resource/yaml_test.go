@@ -34,7 +34,7 @@ func TestLayoutDoesNotChangeWhatIsRead(t *testing.T) {
 	read := func(text string) (all []string) {
 		docs, err := resource.Parse("m.yaml", []byte(text))
 		if err != nil {
-			t.Fatalf("%q: %v", text, err)
+			t.Fatalf("Parse(%q): %v", text, err)
 		}
 		for _, d := range docs {
 			all = append(all, string(d.JSON))
@@ -72,7 +72,7 @@ func TestLayoutDoesNotChangeWhatIsRead(t *testing.T) {
 		text := oneOf(r, "", "\uFEFF") + strings.Join(lines, "\n") + oneOf(r, "", "\n", "\n---", "\n...\n")
 		text = strings.ReplaceAll(text, "\n", oneOf(r, "\n", "\r\n", "\r"))
 		if got := read(text); !slices.Equal(got, want) {
-			t.Fatalf("seed %d: %q reads as %q", seed, text, got)
+			t.Fatalf("seed %d: %q parsed as %q, want %q", seed, text, got, want)
 		}
 	}
 }
@@ -102,7 +102,7 @@ func TestMessagesNameTheCause(t *testing.T) {
 	} {
 		_, err := resource.Parse("m.yaml", []byte(zone+text))
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%q: %v, want %q", text, err, want)
+			t.Errorf("Parse(%q): got error %v, want one that contains %q", text, err, want)
 		}
 	}
 }
@@ -112,7 +112,7 @@ func TestABOMInAPastedTextIsNamed(t *testing.T) {
 	_, err := resource.Parse("f", []byte("kind: Service\nname: ci\ntokens:\n- issuer: https://a\n"+
 		"  claims: {sub: a}\n  keys: |\n    \uFEFF{\"keys\": []}\n"))
 	if err == nil || !strings.Contains(err.Error(), "f:7:5: U+FEFF is a byte order mark") {
-		t.Error(err)
+		t.Errorf("Parse: got error %v, want it to report the byte order mark at f:7:5", err)
 	}
 }
 
@@ -124,7 +124,7 @@ func TestBasesOfAFileFromWindows(t *testing.T) {
 		t.Fatal(err)
 	}
 	if bases, err := resource.Bases("m.yaml", data, docs); len(bases["Zone/z"]) != 32 {
-		t.Errorf("%x, %v: want the base of Zone/z", bases, err)
+		t.Errorf("Bases = %x, error %v; want the 32-byte base of Zone/z", bases, err)
 	}
 }
 
@@ -144,7 +144,8 @@ func TestParseAllocatesLinearly(t *testing.T) {
 	for name, shape := range largeFiles() {
 		small, _ := allocated(shape(600))
 		if large, _ := allocated(shape(4800)); large > 16*small {
-			t.Errorf("%s: %d bytes, and %d for 8 times the input", name, small, large)
+			t.Errorf("%s: Parse allocated %d bytes, and %d for 8 times the input; want at most 16 times as much",
+				name, small, large)
 		}
 	}
 
@@ -152,7 +153,8 @@ func TestParseAllocatesLinearly(t *testing.T) {
 	for _, text := range []string{"parents: [" + list, "parents: ['a\n#'," + list} {
 		n, err := allocated(text)
 		if err == nil || !strings.Contains(err.Error(), "m.yaml:1: the document is too large") || n > 3*uint64(len(text)) {
-			t.Errorf("%.200v after %d bytes: want a refusal before the document is parsed", err, n)
+			t.Errorf("oversized document: got error %.200v after allocating %d bytes, want it refused before it is parsed",
+				err, n)
 		}
 	}
 }
@@ -257,7 +259,7 @@ func TestEveryFieldSurvivesYAML(t *testing.T) {
 					err = docs[0].Decode(back)
 				}
 				if got, _ := json.Marshal(back); err != nil || !bytes.Equal(got, want) {
-					t.Fatalf("%s, seed %d: %v\n%s", kind, seed, err, text)
+					t.Fatalf("%s, seed %d: the value changed in the round trip (error %v); text:\n%s", kind, seed, err, text)
 				}
 			}
 		}
@@ -279,7 +281,7 @@ func TestApplyReadsWhatGetWrites(t *testing.T) {
 --- {kind: Zone, name: z}
 `+authority("laptops", deviceCA(1))))
 	if err != nil || len(docs) != len(resource.Kinds()) {
-		t.Fatalf("%d documents, want one of each kind: %v", len(docs), err)
+		t.Fatalf("Parse returned %d documents and error %v, want one document of each kind", len(docs), err)
 	}
 
 	r := rand.New(rand.NewPCG(1, 0))
@@ -288,7 +290,7 @@ func TestApplyReadsWhatGetWrites(t *testing.T) {
 			text, _ := strictyaml.FromJSON(stored.JSON)
 			back, err := resource.Parse("m.yaml", text)
 			if err != nil || back[0].Hash != stored.Hash {
-				t.Fatalf("%s: %v\n%s", stored.JSON, err, text)
+				t.Fatalf("%s changed in the round trip through YAML (error %v); text:\n%s", stored.JSON, err, text)
 			}
 
 			// Change one random field, and keep the change if the mesh would store the result.
@@ -316,6 +318,7 @@ func TestSurrogatePairsOfJSON(t *testing.T) {
 	const pair = `\ud83d\udd11`
 	docs, err := strictyaml.Parse("f", []byte(`{a: "`+pair+`", b: '`+pair+`'}`), 100)
 	if err != nil || docs[0].Text("a") != "🔑" || docs[0].Text("b") != pair {
-		t.Fatalf("%v, %v", docs, err)
+		t.Fatalf("Parse = %v, error %v; want the surrogate pair decoded in double quotes and kept in single quotes",
+			docs, err)
 	}
 }

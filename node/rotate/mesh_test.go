@@ -284,7 +284,7 @@ func (mesh *testMesh) closed(name string, data []byte) {
 		"the public half":    secret.PublicKey(),
 	} {
 		if bytes.Contains(data, bytesOf) {
-			mesh.t.Errorf("%s holds %s of a secret in the clear", name, what)
+			mesh.t.Errorf("%s contains %s of the secret in plaintext", name, what)
 		}
 	}
 
@@ -292,10 +292,10 @@ func (mesh *testMesh) closed(name string, data []byte) {
 	thief, err := seal.Create(mesh.t.Context(), own, []string{seal.KeyFileURL(filepath.Join(own, "seal.key"))})
 	must.Do(mesh.t, err)
 	if _, err := thief.Open(data, context); err == nil {
-		mesh.t.Errorf("%s opens by another seal", name)
+		mesh.t.Errorf("%s can be opened with another sealer, want an error", name)
 	}
 	if _, err := mesh.sealer.Open(data, []byte("iapmesh/rotate/v1/"+mesh.node.ID+"/")); err == nil {
-		mesh.t.Errorf("%s opens as another key's", name)
+		mesh.t.Errorf("%s can be opened without its key ID in the context, want an error", name)
 	}
 }
 
@@ -309,24 +309,25 @@ func (mesh *testMesh) rotated(first keyring.Key) {
 
 	after, kept := mesh.current(), mesh.stored()
 	if before.State != keyring.KeyRetiring || before.Successor != after.ID || after.State != keyring.KeyActive {
-		mesh.t.Fatalf("%s is %s, its successor %s is %s", before.ID, before.State, after.ID, after.State)
+		mesh.t.Fatalf("old key %s is %s and current key %s is %s; want the old key retiring, with the active key as its successor",
+			before.ID, before.State, after.ID, after.State)
 	}
 
 	secret, err := keyring.ParseSecret(kept[len(kept)-1])
 	if err != nil || secret.ID() != after.ID {
-		mesh.t.Errorf("the secret store has %s (%v), the mesh %s", secret.ID(), err, after.ID)
+		mesh.t.Errorf("the secret store has key %s (parse error %v), want the active key %s", secret.ID(), err, after.ID)
 	}
 
 	if open, _ := mesh.proposals(); open != 0 {
-		mesh.t.Errorf("%d proposals are open", open)
+		mesh.t.Errorf("open proposals after the rotation = %d, want 0", open)
 	}
 	if left := mesh.onDisk(); len(left) != 0 {
-		mesh.t.Errorf("left on disk: %v", left)
+		mesh.t.Errorf("files on disk after the rotation = %v, want none", left)
 	}
 
 	for _, s := range kept {
 		if _, body, _ := strings.Cut(strings.TrimPrefix(s, "iapk_"), "_"); strings.Contains(mesh.log.String(), body) {
-			mesh.t.Error("the log holds a secret")
+			mesh.t.Error("the log contains a provisioning secret")
 		}
 	}
 }

@@ -29,7 +29,7 @@ func TestAKeyIsRotatedWhenItsTimeComes(t *testing.T) {
 
 		time.Sleep(period - time.Minute)
 		if len(mesh.stored()) != 0 || mesh.current().ID != first.ID {
-			t.Fatal("rotated before its time")
+			t.Fatal("the key was rotated a minute before it was due")
 		}
 
 		time.Sleep(2 * time.Minute)
@@ -39,7 +39,7 @@ func TestAKeyIsRotatedWhenItsTimeComes(t *testing.T) {
 		time.Sleep(period)
 		mesh.rotated(second)
 		if len(mesh.stored()) != 2 {
-			t.Errorf("the secret store took %d secrets, want 2", len(mesh.stored()))
+			t.Errorf("the secret store received %d secrets, want 2", len(mesh.stored()))
 		}
 	})
 }
@@ -64,7 +64,7 @@ func TestAKeyThatExpiredWhileTheNodeWasOffIsRotated(t *testing.T) {
 		time.Sleep(10 * period)
 		mesh.change(func(k keyring.Key) (keyring.Key, error) { k, _ = keyring.SweepKey(k, time.Now()); return k, nil })
 		if mesh.current().State != keyring.KeyExpired {
-			t.Fatal("the key has not expired")
+			t.Fatal("the key is not expired after ten periods, so the test cannot run")
 		}
 
 		defer mesh.start()()
@@ -84,7 +84,7 @@ func TestARotationWaitsUntilAJumpIsConfirmed(t *testing.T) {
 		defer mesh.start()()
 		time.Sleep(clock.Hold - time.Minute)
 		if mesh.current().ID != first.ID {
-			t.Fatal("rotated by a time that is not confirmed")
+			t.Fatal("the key was rotated before the clock jump was confirmed")
 		}
 
 		time.Sleep(3 * time.Minute)
@@ -104,24 +104,26 @@ func TestASinkThatFails(t *testing.T) {
 
 		time.Sleep(period + time.Hour)
 		if k := mesh.current(); k.ID != first.ID || k.State != keyring.KeyActive || k.Successor != "" {
-			t.Fatalf("the predecessor is %s, successor %q", k.State, k.Successor)
+			t.Fatalf("current key: state %s, successor %q; want the first key still active and without a successor",
+				k.State, k.Successor)
 		}
 		open, revoked := mesh.proposals()
 		if open != 1 || revoked != 0 || len(mesh.onDisk()) != 1 {
-			t.Fatalf("%d proposals open, %d revoked, %v on disk: want one, which waits", open, revoked, mesh.onDisk())
+			t.Fatalf("%d open proposals, %d revoked, files on disk %v; want 1 open, 0 revoked and 1 file",
+				open, revoked, mesh.onDisk())
 		}
 
 		if !strings.Contains(mesh.log.String(), "disk full") {
-			t.Error("the log does not say why")
+			t.Error("the log does not contain the store's error \"disk full\"")
 		}
 		if got := mesh.failing(); len(got) != 1 || got[0].Key != first.ID || got[0].Error != "store: disk full" ||
 			time.Since(got[0].Since).Round(time.Minute) != time.Hour {
-			t.Errorf("it says of itself: %+v", got)
+			t.Errorf("Failing = %+v, want one failure of the first key with \"store: disk full\", since an hour ago", got)
 		}
 
 		got, err := testutil.GatherAndCount(metrics, "iapmesh_key_rotation_failures_total")
 		if err != nil || got != 1 {
-			t.Errorf("failures: %d series, %v", got, err)
+			t.Errorf("failure metric: %d series, error %v; want 1 series", got, err)
 		}
 		if err := testutil.GatherAndCompare(metrics, strings.NewReader(`
 # HELP iapmesh_key_rotation_overdue_seconds How long a key that this node rotates has been overdue; 0 if it is not due.
@@ -132,7 +134,7 @@ iapmesh_key_rotation_overdue_seconds{key="edge"} 3600
 		}
 
 		if n := strings.Count(mesh.log.String(), "key rotation failed"); n < 40 || n > 110 {
-			t.Errorf("%d attempts in an hour: want them to grow rarer, and not to end", n)
+			t.Errorf("failed attempts in an hour = %d, want 40 to 110: retries should back off but not stop", n)
 		}
 		if log := mesh.log.String(); strings.Count(log, `level=INFO msg="key rotation failed`) != 1 ||
 			!strings.Contains(log, `level=WARN msg="key rotation failed`) {
@@ -142,7 +144,7 @@ iapmesh_key_rotation_overdue_seconds{key="edge"} 3600
 		mesh.setFail("store", nil)
 		time.Sleep(time.Minute)
 		if got := mesh.failing(); len(got) != 0 {
-			t.Errorf("it works, and says %+v", got)
+			t.Errorf("Failing after the store recovered = %+v, want none", got)
 		}
 		time.Sleep(9 * time.Minute)
 		mesh.rotated(first)
@@ -164,7 +166,7 @@ func TestARestartBetweenTheSteps(t *testing.T) {
 				time.Sleep(period + 10*time.Second)
 				stop()
 				if at != "complete: lost answer" && len(mesh.onDisk()) != 1 {
-					t.Fatalf("on disk: %v, want the secret", mesh.onDisk())
+					t.Fatalf("files on disk after the stop = %v, want the one pending secret", mesh.onDisk())
 				}
 
 				mesh.setFail(at, nil)
@@ -177,11 +179,11 @@ func TestARestartBetweenTheSteps(t *testing.T) {
 				mesh.rotated(first)
 				for _, s := range mesh.stored() {
 					if s != mesh.stored()[0] {
-						t.Error("the secret store took two secrets for one rotation")
+						t.Error("the secret store received two different secrets for one rotation")
 					}
 				}
 				if _, revoked := mesh.proposals(); revoked != 0 {
-					t.Errorf("%d proposals were given up", revoked)
+					t.Errorf("revoked proposals = %d, want 0", revoked)
 				}
 			})
 		})
@@ -202,10 +204,10 @@ func TestANewerPendingRotationIsLeftAlone(t *testing.T) {
 		time.Sleep(period + 10*time.Second)
 
 		if got, err := os.ReadFile(path); err != nil || !bytes.Equal(got, newer) || len(mesh.stored()) > 0 {
-			t.Errorf("the rotation began again: %v", err)
+			t.Errorf("the pending file changed or a secret was stored (read error %v), want the rotation left alone", err)
 		}
 		if !strings.Contains(mesh.log.String(), "written by a newer iapmesh") {
-			t.Error("the log does not say why")
+			t.Error("the log does not say that the file was written by a newer iapmesh")
 		}
 	})
 }
@@ -219,7 +221,7 @@ func TestAViewThatLagsMakesNoSecondSuccessor(t *testing.T) {
 
 		time.Sleep(period + 10*time.Minute)
 		if strings.Contains(mesh.log.String(), "key rotation failed") || len(mesh.onDisk()) != 0 {
-			t.Error("it went on with a rotation that is complete")
+			t.Error("the rotator logged a failure or left a file on disk, want it to treat the rotation as complete")
 		}
 
 		mesh.mu.Lock()
@@ -230,7 +232,7 @@ func TestAViewThatLagsMakesNoSecondSuccessor(t *testing.T) {
 
 		mesh.rotated(first)
 		if len(mesh.stored()) != 1 {
-			t.Errorf("the secret store took %d secrets", len(mesh.stored()))
+			t.Errorf("the secret store received %d secrets, want 1", len(mesh.stored()))
 		}
 	})
 }
@@ -250,7 +252,8 @@ func TestKeyIsRotatedAgainAfterARestore(t *testing.T) {
 		time.Sleep(10 * time.Minute)
 
 		if k := mesh.current(); lost.ID == first.ID || k.ID == first.ID || k.ID == lost.ID {
-			t.Errorf("key %s was rotated to %s, and after the restore to %s", first.ID, lost.ID, k.ID)
+			t.Errorf("key %s was rotated to %s, and after the restore to %s; want three different keys",
+				first.ID, lost.ID, k.ID)
 		}
 	})
 }
@@ -286,14 +289,15 @@ func TestACompletionThatMustWait(t *testing.T) {
 
 		time.Sleep(period + time.Hour)
 		if mesh.current().ID != first.ID || len(mesh.stored()) != 1 || len(mesh.onDisk()) != 1 {
-			t.Errorf("the secret store took %d secrets, on disk: %v", len(mesh.stored()), mesh.onDisk())
+			t.Errorf("while the completion waits: %d stored secrets, files on disk %v; want 1 of each and the key unchanged",
+				len(mesh.stored()), mesh.onDisk())
 		}
 
 		mesh.setFail("complete", nil)
 		time.Sleep(2 * time.Minute)
 		mesh.rotated(first)
 		if len(mesh.stored()) != 1 {
-			t.Errorf("the secret store took %d secrets", len(mesh.stored()))
+			t.Errorf("the secret store received %d secrets, want 1", len(mesh.stored()))
 		}
 	})
 }
@@ -333,10 +337,10 @@ func TestWhatEndsARotation(t *testing.T) {
 				time.Sleep(time.Hour)
 
 				if k := mesh.current(); k.ID != first.ID || k.Successor != "" {
-					t.Errorf("it was rotated all the same: %+v", k)
+					t.Errorf("current key = %+v, want the first key without a successor", k)
 				}
 				if got := mesh.onDisk(); len(got) != tc.onDisk {
-					t.Errorf("on disk: %v, want %d", got, tc.onDisk)
+					t.Errorf("files on disk = %v, want %d", got, tc.onDisk)
 				}
 			})
 		})
@@ -361,7 +365,7 @@ func TestASecretThatIsLostWithTheDiskIsMadeAnew(t *testing.T) {
 		time.Sleep(time.Second)
 		mesh.rotated(first)
 		if open, revoked := mesh.proposals(); open != 0 || revoked != 1 {
-			t.Errorf("%d proposals open, %d revoked: want the lost one revoked", open, revoked)
+			t.Errorf("%d open proposals and %d revoked, want 0 open and the lost one revoked", open, revoked)
 		}
 	})
 }
@@ -374,7 +378,7 @@ func TestAJobThatIsConfiguredNoMoreLeavesNoSecret(t *testing.T) {
 		time.Sleep(period + time.Second)
 		stop()
 		if len(mesh.onDisk()) != 1 {
-			t.Fatal("no secret to lose")
+			t.Fatal("want one pending secret on disk before the job is removed")
 		}
 
 		r, err := rotate.New(rotate.Config{
@@ -389,7 +393,7 @@ func TestAJobThatIsConfiguredNoMoreLeavesNoSecret(t *testing.T) {
 		must.Do(t, r.Run(ctx))
 
 		if left := mesh.onDisk(); len(left) != 0 {
-			t.Errorf("left on disk: %v", left)
+			t.Errorf("files on disk after the job was removed = %v, want none", left)
 		}
 	})
 }

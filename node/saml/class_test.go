@@ -37,7 +37,7 @@ func TestRequestAsksForExactlyTheClasses(t *testing.T) {
 			asked = append(asked, e.Text())
 		}
 		if !slices.Equal(asked, classes) {
-			t.Errorf("asks for %q, want %q", asked, classes)
+			t.Errorf("requested authentication context classes = %q, want %q", asked, classes)
 		}
 	}
 }
@@ -61,13 +61,13 @@ func TestOnlyTheSignedClassCounts(t *testing.T) {
 
 	const want = `"acr":"urn:oasis:names:tc:SAML:2.0:ac:classes:PasswordProtectedTransport"`
 	if claims, err := answer.Claims(&resource.SAML{}); !strings.Contains(string(claims), want) {
-		t.Errorf("claims %s, error %v", claims, err)
+		t.Errorf("Claims = %s, error %v; want %s", claims, err, want)
 	}
 
 	changed := f.signedAssertion()
 	changed.FindElement("//AuthnContextClassRef").SetText("phr")
 	if _, err := f.readElement(changed); err == nil {
-		t.Error("a class that was changed after the signature is accepted")
+		t.Error("Read accepted a context class that was changed after signing, want an error")
 	}
 }
 
@@ -82,7 +82,7 @@ func TestNoAuthnContextIsErrNoSuchClass(t *testing.T) {
 		code.CreateAttr("Value", status+"Responder")
 		code.CreateElement("samlp:StatusCode").CreateAttr("Value", status+detail)
 		if _, err := f.readElement(response); err == nil || errors.Is(err, saml.ErrNoSuchClass) != want {
-			t.Errorf("%s: %v", detail, err)
+			t.Errorf("status %s: got error %v, want an error, and ErrNoSuchClass: %v", detail, err, want)
 		}
 	}
 }

@@ -65,7 +65,7 @@ func TestGroupsAreReadOrNotKnown(t *testing.T) {
 			f.attributes = test.attributes
 			got, err := f.read(f.signedAssertion()).Groups(&resource.SAML{})
 			if (err != nil) != (test.want == nil) || !slices.Equal(got, test.want) {
-				t.Errorf("%q, %v, want %q", got, err, test.want)
+				t.Errorf("Groups = %q, error %v; want %q (nil means an error)", got, err, test.want)
 			}
 		})
 	}
@@ -119,7 +119,7 @@ func TestGroupsAreReadHoweverTheAnswerIsProtected(t *testing.T) {
 			f := newForger(t)
 			f.attributes = attribute("groups", "<name>eng</name><id>7</id>")
 			if got, err := f.read(protect(f)).Groups(&resource.SAML{}); err != nil || !slices.Equal(got, []string{"eng"}) {
-				t.Errorf("%q, %v", got, err)
+				t.Errorf("Groups = %q, error %v; want [eng]", got, err)
 			}
 		})
 	}
@@ -140,7 +140,7 @@ func TestGroupsInCDATAAreRead(t *testing.T) {
 	}
 
 	if got, err := answer.Groups(&resource.SAML{}); err != nil || !slices.Equal(got, []string{"R&D"}) {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("Groups = %q, error %v; want [R&D]", got, err)
 	}
 }
 
@@ -155,7 +155,7 @@ func TestGroupsOfAnAnswerWithTwoAssertionsAreNotKnown(t *testing.T) {
 	response.AddChild(second)
 
 	if got, err := f.read(f.sign(response)).Groups(&resource.SAML{}); err == nil {
-		t.Errorf("groups %q", got)
+		t.Errorf("Groups of a response with two assertions = %q, want an error", got)
 	}
 }
 
@@ -192,7 +192,7 @@ func TestSecondFactorAndIndentedValues(t *testing.T) {
 
 			got, err := f.read(f.sign(response)).Claims(&resource.SAML{})
 			if err != nil || !strings.Contains(string(got), test.want) {
-				t.Errorf("%s, %v, want %s", got, err, test.want)
+				t.Errorf("Claims = %s, error %v; want them to contain %s", got, err, test.want)
 			}
 		})
 	}

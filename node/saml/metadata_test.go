@@ -82,17 +82,17 @@ func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
 
 			to, _, err := f.mesh.SignIn(f.provider, saml.Request{ID: requestID})
 			if err != nil || !strings.HasPrefix(to, "https://idp.example.com/sso?") || f.provider.Expired(f.now) {
-				t.Errorf("sign in at %q: %v", to, err)
+				t.Errorf("SignIn = %q, error %v; want the provider's SSO URL and unexpired metadata", to, err)
 			}
 			if got := strings.Join(f.provider.Skipped(), "\n"); !strings.Contains(got, test.skipped) ||
 				(got == "") != (test.skipped == "") {
-				t.Errorf("skipped %q, want %q", got, test.skipped)
+				t.Errorf("Skipped = %q, want %q", got, test.skipped)
 			}
 		})
 	}
 
 	if _, err := saml.ParseMetadata([]byte(list(metadata("https://other.example"))), ""); err == nil {
-		t.Error("without an entity ID, the mesh trusts the provider that is left when another is damaged")
+		t.Error("ParseMetadata without an entity ID accepted a list with one damaged and one valid provider, want an error")
 	}
 }
 
@@ -103,7 +103,7 @@ func TestACertificateWithANegativeSerialNumberCarriesItsKey(t *testing.T) {
 	serial := bytes.Index(der, []byte{0xa0, 3, 2, 1, 2, 2}) + 7 // after the version, the tag and the length
 	der[serial] = 0x80
 	if _, err := x509.ParseCertificate(der); err == nil || !strings.Contains(err.Error(), "negative") {
-		t.Fatalf("the serial number is not negative: %v", err)
+		t.Fatalf("ParseCertificate of the modified certificate: got error %v, want one about a negative serial number", err)
 	}
 
 	f.key.Certificate = [][]byte{der}
@@ -112,7 +112,7 @@ func TestACertificateWithANegativeSerialNumberCarriesItsKey(t *testing.T) {
 
 	f.key.PrivateKey = pair(t, keys()[1]).PrivateKey
 	if _, err := f.mesh.Read(f.provider, encode(t, f.signedAssertion()), requestID); !saml.WrongKey(err) {
-		t.Errorf("signed with another key: %v", err)
+		t.Errorf("Read of an assertion signed with another key: got error %v, want a WrongKey error", err)
 	}
 }
 
@@ -124,7 +124,8 @@ func TestMetadataThatHasExpiredVerifiesNothing(t *testing.T) {
 		f.trust(strings.Replace(metadata(f.from, f.key.Leaf), element, element+` validUntil="`+until+`"`, 1), "")
 		if _, err := f.mesh.Read(f.provider, encode(t, f.signedAssertion()), requestID); err == nil ||
 			!f.provider.Expired(f.now) || f.provider.Expired(f.now.Add(-2*time.Hour)) {
-			t.Errorf("%s: %v, valid until %v", element, err, f.provider.ValidUntil())
+			t.Errorf("validUntil on %s: Read error %v, ValidUntil %v; want an error, and metadata that expired an hour ago",
+				element, err, f.provider.ValidUntil())
 		}
 	}
 }
@@ -147,7 +148,7 @@ func TestARequestNamesAFormatOfTheNameIDOnlyIfAskedTo(t *testing.T) {
 
 		packed := base64.NewDecoder(base64.StdEncoding, strings.NewReader(at.Query().Get("SAMLRequest")))
 		if text, err := io.ReadAll(flate.NewReader(packed)); err != nil || !strings.Contains(string(text), want) {
-			t.Errorf("%s, %v, want %s", text, err, want)
+			t.Errorf("AuthnRequest = %s, error %v; want it to contain %s", text, err, want)
 		}
 	}
 }
@@ -160,13 +161,13 @@ func TestASignOutIsConfirmedAtTheAddressForResponses(t *testing.T) {
 		`<SingleLogoutService `+postBinding+both+"<SingleSignOn", 1), "")
 
 	if to, err := f.mesh.Confirm(f.provider, &saml.SignOut{ID: "_1"}, ""); err != nil || !strings.Contains(to, "/done?") {
-		t.Errorf("%s, %v", to, err)
+		t.Errorf("Confirm = %s, error %v; want the ResponseLocation /done", to, err)
 	}
 	if form, err := f.mesh.ConfirmByForm(f.provider, &saml.SignOut{ID: "_1"}, ""); err != nil ||
 		!strings.HasSuffix(form.Address, "/done") {
-		t.Errorf("%+v, %v", form, err)
+		t.Errorf("ConfirmByForm = %+v, error %v; want the ResponseLocation /done", form, err)
 	}
 	if to, err := f.mesh.End(f.provider, saml.Session{NameID: ana}, "_2", ""); err != nil || !strings.Contains(to, "/out?") {
-		t.Errorf("a request goes to %s: %v", to, err)
+		t.Errorf("End = %s, error %v; want the Location /out", to, err)
 	}
 }

@@ -242,12 +242,12 @@ func TestAnAnswerIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
 			answer, err := f.mesh.Read(f.provider, encode(t, test.forge(f)), requestID)
 			switch {
 			case test.want == "" && (err != nil || answer.Session.NameID != ana || answer.Session.Index != "s1"):
-				t.Errorf("%+v, %v", answer, err)
+				t.Errorf("Read = %+v, error %v; want ana's session with the index s1", answer, err)
 			case test.want != "" && (err == nil || !strings.Contains(err.Error(), test.want)):
-				t.Errorf("%v, want %q", err, test.want)
+				t.Errorf("Read: got error %v, want one that contains %q", err, test.want)
 			}
 			if wrong := test.want == "no key"; saml.WrongKey(err) != wrong {
-				t.Errorf("the metadata is read again: %v, want %v", !wrong, wrong)
+				t.Errorf("WrongKey (which triggers a metadata reload) = %v, want %v", !wrong, wrong)
 			}
 		})
 	}
@@ -357,12 +357,12 @@ func TestSignatureWrappingMakesNobodyElse(t *testing.T) {
 			response := wrap(f)
 			if text, _ := etree.NewDocumentWithRoot(response.Copy()).WriteToString(); !strings.Contains(text, evil) ||
 				!strings.Contains(text, ana) {
-				t.Fatal("this test wraps nothing")
+				t.Fatal("the response does not contain both the signed and the forged NameID, so the case tests nothing")
 			}
 
 			answer, err := f.mesh.Read(f.provider, encode(t, response), requestID)
 			if err == nil && answer.Session.NameID != ana {
-				t.Errorf("signed in as %s", answer.Session.NameID)
+				t.Errorf("Read accepted the forged NameID %s, want an error or the signed NameID", answer.Session.NameID)
 			}
 		})
 	}
@@ -374,7 +374,7 @@ func TestXMLThatReadersTakeDifferently(t *testing.T) {
 	f.nameID = ana + "<!-- -->.evil.example"
 	answer, err := f.mesh.Read(f.provider, encode(t, f.signedAssertion()), requestID)
 	if err != nil || answer.Session.NameID != ana+".evil.example" {
-		t.Errorf("a comment in the NameID: %+v, %v, want all of its text", answer, err)
+		t.Errorf("NameID with a comment: Read = %+v, error %v; want the NameID's whole text", answer, err)
 	}
 
 	text, err := base64.StdEncoding.DecodeString(encode(t, newForger(t).signedAssertion()))
@@ -390,7 +390,7 @@ func TestXMLThatReadersTakeDifferently(t *testing.T) {
 	} {
 		_, err := f.mesh.Read(f.provider, base64.StdEncoding.EncodeToString(append([]byte(before), text...)), requestID)
 		if err == nil || !strings.Contains(err.Error(), "document type") && !strings.Contains(err.Error(), "at most") {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want a refusal of the document type or the size", name, err)
 		}
 	}
 }
@@ -441,7 +441,7 @@ func TestClaims(t *testing.T) {
 				got = []byte(err.Error())
 			}
 			if !strings.Contains(string(got), test.want) {
-				t.Errorf("%s, want %s", got, test.want)
+				t.Errorf("claims or error = %s, want them to contain %s", got, test.want)
 			}
 		})
 	}
@@ -467,7 +467,7 @@ func TestMetadataThatUsersCouldNotSignInBy(t *testing.T) {
 		p, err := saml.ParseMetadata([]byte(test.text), test.entityID)
 		if test.want == "" && (err != nil || test.entityID != "" && p.EntityID() != test.entityID) ||
 			test.want != "" && (err == nil || !strings.Contains(err.Error(), test.want)) {
-			t.Errorf("%s: %v, want %q", name, err, test.want)
+			t.Errorf("%s: ParseMetadata: got error %v, want %q (empty means that the provider is found)", name, err, test.want)
 		}
 	}
 }
@@ -483,7 +483,7 @@ func TestTheMeshsMetadataHasTheNextCertificateToo(t *testing.T) {
 	for _, key := range keys()[1:] {
 		c := base64.StdEncoding.EncodeToString(pair(t, key).Leaf.Raw)
 		if n := strings.Count(string(text), c); n != 2 {
-			t.Errorf("a certificate is there %d times, want 2: to sign and to encrypt", n)
+			t.Errorf("a certificate appears %d times in the metadata, want 2: for signing and for encryption", n)
 		}
 	}
 }
@@ -502,7 +502,7 @@ func TestAKeyThatCannotBeUsedIsRefused(t *testing.T) {
 	} {
 		if _, err := saml.ParseKey([]byte(test.text)); test.want == "" && err != nil ||
 			test.want != "" && (err == nil || !strings.Contains(err.Error(), test.want)) {
-			t.Errorf("%s: %v, want %q", name, err, test.want)
+			t.Errorf("%s: ParseKey: got error %v, want %q (empty means no error)", name, err, test.want)
 		}
 	}
 }
@@ -539,17 +539,18 @@ func TestAnAnswerToASignOut(t *testing.T) {
 		"a bomb":   {response + strings.Repeat(" ", 1<<20), false},
 	} {
 		if got := saml.Ended(message(t, test.text)); got != test.want {
-			t.Errorf("%s: %v", name, got)
+			t.Errorf("%s: Ended = %v, want %v", name, got, test.want)
 		}
 		if got := saml.Ended(base64.StdEncoding.EncodeToString([]byte(test.text))); got != test.want {
-			t.Errorf("%s, in a form: %v", name, got)
+			t.Errorf("%s: Ended with form encoding = %v, want %v", name, got, test.want)
 		}
 
 		f := newForger(t)
 		query := url.Values{"SAMLRequest": {message(t, test.text)}}.Encode()
 		if _, err := f.mesh.ReadSignOut(f.provider, query); err == nil ||
 			strings.Contains(err.Error(), "too long") != (name == "a bomb") {
-			t.Errorf("%s, as a request: %v", name, err)
+			t.Errorf("%s: ReadSignOut: got error %v, want an error, with \"too long\" only for the decompression bomb",
+				name, err)
 		}
 	}
 }
@@ -569,7 +570,7 @@ func FuzzAnswers(f *testing.F) {
 		encoded := base64.StdEncoding.EncodeToString(text)
 		if answer, err := forger.mesh.Read(forger.provider, encoded, requestID); err == nil &&
 			answer.Session.NameID != ana {
-			t.Errorf("signed in as %q", answer.Session.NameID)
+			t.Errorf("Read accepted the forged NameID %q", answer.Session.NameID)
 		}
 
 		_ = saml.Issuer(encoded)
@@ -577,10 +578,10 @@ func FuzzAnswers(f *testing.F) {
 
 		query := url.Values{"SAMLRequest": {message(t, string(text))}}.Encode()
 		if asked, err := forger.mesh.ReadSignOut(forger.provider, query); err == nil {
-			t.Errorf("a stranger signs out %q", asked.NameID)
+			t.Errorf("ReadSignOut accepted an unauthenticated sign-out of %q", asked.NameID)
 		}
 		if asked, err := forger.mesh.ReadSignOutForm(forger.provider, encoded); err == nil {
-			t.Errorf("a stranger signs out %q by a form", asked.NameID)
+			t.Errorf("ReadSignOutForm accepted an unauthenticated sign-out of %q", asked.NameID)
 		}
 		_, _ = saml.ParseMetadata(text, "")
 	})

@@ -122,11 +122,11 @@ func TestAWSSecretsManagerKeepsAKey(t *testing.T) {
 			}
 
 			if len(m.versions) != 1 {
-				t.Errorf("%d versions of one key", len(m.versions))
+				t.Errorf("secret versions after storing one key twice = %d, want 1", len(m.versions))
 			}
 			for _, v := range m.versions {
 				if v != secret.String() {
-					t.Error("it keeps another thing")
+					t.Error("the stored value differs from the secret")
 				}
 			}
 			s.onlyInBodies(t, secret)
@@ -164,7 +164,7 @@ func TestAWSSecretsManagerThatDoesNotKeepAKey(t *testing.T) {
 			Endpoint: s.URL}}).Put(t.Context(), secret)
 		wantError(t, "no credentials", err, fault.Unavailable, "credentials", secret)
 		if holds(fmt.Sprint(s.requests()), secret) {
-			t.Error("the secret was sent without a signature")
+			t.Error("the secret was sent although there are no credentials to sign the request")
 		}
 	})
 }

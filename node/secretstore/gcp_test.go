@@ -144,7 +144,7 @@ func TestGoogleSecretManagerKeepsAKey(t *testing.T) {
 			}
 
 			if len(g.versions) != tc.want || g.versions[len(g.versions)-1] != secret.String() {
-				t.Errorf("%d versions, want %d, the last the key", len(g.versions), tc.want)
+				t.Errorf("secret versions = %d, want %d, with the key as the latest", len(g.versions), tc.want)
 			}
 			s.onlyInBodies(t, secret)
 		})

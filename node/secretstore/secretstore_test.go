@@ -48,10 +48,10 @@ func wantError(
 ) {
 	t.Helper()
 	if !fault.Is(err, kind) || !strings.Contains(fmt.Sprint(err), wantText) {
-		t.Errorf("%s: %v (%v), want %v with %q", what, err, fault.KindOf(err), kind, wantText)
+		t.Errorf("%s: got error %v (kind %v), want kind %v with %q", what, err, fault.KindOf(err), kind, wantText)
 	}
 	if holds(fmt.Sprint(err), secret) {
-		t.Errorf("%s: the error holds the secret", what)
+		t.Errorf("%s: the error contains the secret", what)
 	}
 }
 
@@ -125,7 +125,7 @@ func (s *server) onlyInBodies(t testing.TB, secret keyring.ProvisioningSecret) {
 	t.Helper()
 	for _, r := range s.requests() {
 		if holds(r.path, secret) || holds(fmt.Sprint(r.header), secret) {
-			t.Errorf("%s %s: the secret is in the address or the header", r.method, r.path)
+			t.Errorf("%s %s: the secret appears in the URL or a header, want it only in the body", r.method, r.path)
 		}
 	}
 }
@@ -146,10 +146,11 @@ func TestAFileIsReplacedWhole(t *testing.T) {
 	info, err := os.Stat(path)
 	must.Do(t, err)
 	if string(data) != secret.String()+"\n" || info.Mode().Perm() != 0o600 {
-		t.Errorf("%d bytes, mode %o", len(data), info.Mode().Perm())
+		t.Errorf("the file has %d bytes and mode %o, want the secret plus a newline, and mode 600",
+			len(data), info.Mode().Perm())
 	}
 	if entries, _ := os.ReadDir(dir); len(entries) != 1 {
-		t.Errorf("left behind: %v", entries)
+		t.Errorf("directory entries = %v, want only the key file", entries)
 	}
 }
 
@@ -167,7 +168,7 @@ func TestAFileThatCannotBeReplacedStaysAsItIs(t *testing.T) {
 	}
 
 	if data, _ := os.ReadFile(filepath.Join(dir, "target")); string(data) != "old" {
-		t.Error("it was written through a link")
+		t.Error("the symlink's target was overwritten, want it unchanged")
 	}
 }
 
@@ -196,13 +197,13 @@ tr '\0' '\n' < /proc/$$/cmdline > "$1/cmdline"
 	}
 
 	if got["stdin"] != secret.String()+"\n" {
-		t.Errorf("standard input has %d bytes", len(got["stdin"]))
+		t.Errorf("the command's stdin has %d bytes, want the secret plus a newline", len(got["stdin"]))
 	}
 	if holds(got["env"], secret) || holds(got["cmdline"], secret) || strings.Contains(got["env"], "iapk_") {
-		t.Error("a key is in the environment or among the arguments")
+		t.Error("a provisioning key appears in the command's environment or arguments")
 	}
 	if !strings.Contains(got["env"], "IAPMESH_TEST_REGION=eu-west") {
-		t.Error("the environment is not the node's")
+		t.Error("the command's environment lacks IAPMESH_TEST_REGION, want the node's environment inherited")
 	}
 }
 
@@ -214,7 +215,7 @@ func TestWhatACommandPrintsIsNotRepeated(t *testing.T) {
 		err := newSecretStore(t, secretstore.Config{Command: script(body)}).Put(t.Context(), secret)
 		wantError(t, name, err, fault.Unavailable, "exit status 3", secret)
 		if len(err.Error()) > 400 {
-			t.Errorf("%s: the error has %d bytes", name, len(err.Error()))
+			t.Errorf("%s: the error has %d bytes, want at most 400", name, len(err.Error()))
 		}
 	}
 }
@@ -237,17 +238,17 @@ wait
 		data, _ := os.ReadFile(filepath.Join(dir, name))
 		return strings.TrimSpace(string(data))
 	}
-	waittest.Eventually(t, "the command to start", func() bool { return read("ready") != "" && read("child") != "" })
+	waittest.Eventually(t, "the command has started", func() bool { return read("ready") != "" && read("child") != "" })
 
 	cancel()
 	select {
 	case err := <-failed:
 		wantError(t, "cancelled", err, fault.Unavailable, "timed out", secret)
 	case <-time.After(patience):
-		t.Fatal("it is still waited for")
+		t.Fatal("Put did not return after its context was canceled")
 	}
 
-	waittest.Eventually(t, "its child to end", func() bool {
+	waittest.Eventually(t, "the command's child process has exited", func() bool {
 		stat, err := os.ReadFile("/proc/" + read("child") + "/stat")
 		// The PID may have been reused by another process, or the child may be a zombie.
 		return errors.Is(err, os.ErrNotExist) || err == nil &&
@@ -305,16 +306,17 @@ func TestConfigurations(t *testing.T) {
 		err := tc.c.Validate("rotate[0].secret_store")
 		switch {
 		case tc.wantText == "" && err != nil:
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Validate: got error %v, want none", name, err)
 		case tc.wantText != "" && (err == nil || !strings.HasPrefix(err.Error(), "rotate[0].secret_store") ||
 			!strings.Contains(err.Error(), tc.wantText)):
-			t.Errorf("%s: %v, want %q", name, err, tc.wantText)
+			t.Errorf("%s: Validate: got error %v, want one that starts with the field path and contains %q",
+				name, err, tc.wantText)
 		case err != nil && strings.Contains(err.Error(), "s3cret"):
-			t.Errorf("%s: the error quotes a password", name)
+			t.Errorf("%s: the error contains the password", name)
 		}
 
 		if _, err := secretstore.New(tc.c); (err == nil) != (tc.wantText == "") {
-			t.Errorf("%s: New says %v", name, err)
+			t.Errorf("%s: New: got error %v, want it to agree with Validate", name, err)
 		}
 	}
 }
@@ -352,7 +354,7 @@ func TestWhatAMachineLacks(t *testing.T) {
 	} {
 		err := tc.c.Check("secret_store")
 		if tc.wantText == "" && err != nil || tc.wantText != "" && (err == nil || !strings.Contains(err.Error(), tc.wantText)) {
-			t.Errorf("%s: %v, want %q", name, err, tc.wantText)
+			t.Errorf("%s: Check: got error %v, want %q (empty means no error)", name, err, tc.wantText)
 		}
 	}
 }

@@ -121,13 +121,14 @@ func TestVaultKeepsAKey(t *testing.T) {
 			last := engine.versions[len(engine.versions)-1]
 			if last["key"] != secret.String() || (last["other"] == "ours") != tc.other ||
 				len(engine.versions) != tc.versions {
-				t.Errorf("%d versions, the last with %d fields", len(engine.versions), len(last))
+				t.Errorf("%d versions, the latest with %d fields; want %d versions, the latest with the key and any existing field",
+					len(engine.versions), len(last), tc.versions)
 			}
 
 			s.onlyInBodies(t, secret)
 			for _, r := range s.requests() {
 				if r.header.Get("X-Vault-Namespace") != "" {
-					t.Error("the environment's namespace was used")
+					t.Error("a request used the namespace from VAULT_NAMESPACE, want no namespace")
 				}
 			}
 
@@ -136,7 +137,7 @@ func TestVaultKeepsAKey(t *testing.T) {
 			}
 			must.Do(t, newSecretStore(t, c).Put(t.Context(), secret))
 			if len(engine.versions) != tc.versions {
-				t.Error("the same key again made another version")
+				t.Error("storing the same key again created another version, want none")
 			}
 		})
 	}
@@ -153,7 +154,8 @@ func TestVaultUnderANamespaceAndField(t *testing.T) {
 	must.Do(t, newSecretStore(t, c).Put(t.Context(), secret))
 	if engine.versions[0]["provisioning_key"] != secret.String() ||
 		s.requests()[0].header.Get("X-Vault-Namespace") != "team" {
-		t.Errorf("namespace %q", s.requests()[0].header.Get("X-Vault-Namespace"))
+		t.Errorf("namespace header = %q; want \"team\", and the key in the field provisioning_key",
+			s.requests()[0].header.Get("X-Vault-Namespace"))
 	}
 }
 
@@ -185,7 +187,7 @@ func TestVaultThatDoesNotKeepAKey(t *testing.T) {
 	wantError(t, "a server that nobody vouches for", newSecretStore(t, vaultConfig(t, s.URL)).Put(t.Context(),
 		secret), fault.Unavailable, "certificate", secret)
 	if n := len(s.requests()); n != 0 {
-		t.Errorf("it was asked %d times", n)
+		t.Errorf("the server with an untrusted certificate received %d requests, want 0", n)
 	}
 
 	away := serve(t, (&kv{mayRead: true, mayWrite: true}).serve)
@@ -195,11 +197,11 @@ func TestVaultThatDoesNotKeepAKey(t *testing.T) {
 	})
 
 	if err := newSecretStore(t, vaultConfig(t, redirect.URL)).Put(t.Context(), secret); err == nil {
-		t.Error("a redirect was taken for success")
+		t.Error("Put succeeded after a redirect, want an error")
 	}
 	for _, r := range away.requests() {
 		if holds(fmt.Sprint(r), secret) {
-			t.Error("the secret followed a redirect")
+			t.Error("the secret was sent to the target of a redirect")
 		}
 	}
 }

@@ -54,7 +54,7 @@ func TestAudiencesThatAServiceNames(t *testing.T) {
 			}
 		}
 		if strings.Join(got, " ") != tc.countsOn {
-			t.Errorf("claims {%s}: a token for %s counts on %q, want %q", claims, tc.audience, got, tc.countsOn)
+			t.Errorf("claims {%s}: a token for %s is accepted on %q, want %q", claims, tc.audience, got, tc.countsOn)
 		}
 	}
 }
@@ -72,7 +72,7 @@ func TestAnOpenCallEndsWhenItsAudienceIsRemoved(t *testing.T) {
 	for claims, holds := range map[string]bool{"sub: job, aud: [shop, x]": true, "sub: job": false} {
 		m.apply(job(p, claims))
 		if err := v.Holds(m.view, s); (err == nil) != holds {
-			t.Errorf("{%s}: %v", claims, err)
+			t.Errorf("Holds with claims {%s}: got error %v, want the call to continue: %v", claims, err, holds)
 		}
 	}
 }
@@ -88,7 +88,7 @@ func TestCheckWarnsOfClaims(t *testing.T) {
 	} {
 		got := strings.Join(service.Check(t.Context(), newMesh(t, job(p, claims)).config.Services["job"]), "\n")
 		if (got == "") != (want == "") || !strings.Contains(got, want) {
-			t.Errorf("{%s}: %q, want %q", claims, got, want)
+			t.Errorf("Check with claims {%s} = %q, want %q", claims, got, want)
 		}
 	}
 }
@@ -120,11 +120,11 @@ func TestMinimalJWTSVID(t *testing.T) {
 	m.revoke("service/job", m.clock(), false)
 	m.later(23 * time.Hour)
 	if err := verify(); err == nil || !strings.Contains(err.Error(), "has no iat") {
-		t.Errorf("a token that may be from before the revocation: %v", err)
+		t.Errorf("token without iat, 23 hours after a revocation: got error %v, want \"has no iat\"", err)
 	}
 
 	m.later(time.Hour)
 	if err := verify(); err != nil {
-		t.Errorf("a day after the revocation: %v", err)
+		t.Errorf("token without iat, a day after the revocation: got error %v, want none", err)
 	}
 }

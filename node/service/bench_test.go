@@ -87,7 +87,7 @@ func BenchmarkVerifyNotOurs(b *testing.B) {
 	defer cpu(b)()
 	for b.Loop() {
 		if _, err := m.verify(v, host, token); err == nil {
-			b.Fatal("it is no service's")
+			b.Fatal("Verify accepted a token that belongs to no service")
 		}
 	}
 }

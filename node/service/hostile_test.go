@@ -110,7 +110,7 @@ func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
 				got = refused
 			}
 			if got != tc.want || (s == nil) != (err != nil) {
-				t.Errorf("%q, want %q: %v", got, tc.want, err)
+				t.Errorf("verification result = %q, want %q (empty means accepted); error: %v", got, tc.want, err)
 			}
 		})
 	}
@@ -131,10 +131,10 @@ func TestOnlyASignedTokenIsToldWhy(t *testing.T) {
 		claims := with(t, m.now, gitHub, map[string]any{key: value})
 		if _, err := m.verify(m.verifier(), host, p.sign(claims)); !errors.Is(err, service.ErrNotOurs) ||
 			err.Error() != service.ErrNotOurs.Error()+": "+want {
-			t.Errorf("signed: %v, want %s", err, want)
+			t.Errorf("validly signed token: got error %v, want ErrNotOurs with the detail %s", err, want)
 		}
 		if _, err := m.verify(m.verifier(), host, stranger.sign(claims)); err != service.ErrNotOurs { //nolint:errorlint // without any detail
-			t.Errorf("forged: %v", err)
+			t.Errorf("forged token: got error %v, want ErrNotOurs without details", err)
 		}
 	}
 }
@@ -155,10 +155,10 @@ func FuzzVerify(f *testing.F) {
 	f.Fuzz(func(t *testing.T, token string) {
 		s, err := v.Verify(t.Context(), m.view, service.Call{Host: host}, token)
 		if err == nil && (s.Identity.Subject != "service/deploy" || !strings.HasPrefix(token, good[:strings.LastIndex(good, ".")])) {
-			t.Errorf("%q is %+v", token, s)
+			t.Errorf("Verify accepted %q as %+v, want only the seed token's claims accepted, as service/deploy", token, s)
 		}
 		if err != nil && !fault.Is(err, fault.Unauthenticated) {
-			t.Errorf("%q: %v", token, err)
+			t.Errorf("Verify(%q): got error %v, want kind Unauthenticated", token, err)
 		}
 	})
 }

@@ -110,7 +110,7 @@ func (m *keyMesh) verify(view *state.View, at time.Time, call service.Call, toke
 	v := service.New(service.Config{Now: func() time.Time { return at }})
 	s, err := v.ByKey(view, call, token)
 	if again, errAgain := v.ByKey(view, call, token); text(err) != text(errAgain) || !reflect.DeepEqual(s, again) {
-		m.t.Errorf("the second time, it says %+v (%v), the first time %+v (%v)", again, errAgain, s, err)
+		m.t.Errorf("cached result = %+v (error %v), want the first result %+v (error %v)", again, errAgain, s, err)
 	}
 	return s, err
 }
@@ -135,10 +135,11 @@ func TestAServiceCallsWithATokenOfItsKey(t *testing.T) {
 	}
 	if s.Identity.Subject != "service/ci-shop" || s.KID != m.key.ID() || s.MintingKey != m.key.ID() ||
 		!s.IssuedAt.Equal(now) || !s.Expires.Equal(now.Add(time.Hour)) || s.On("billing.example.com") == nil {
-		t.Errorf("%+v", s)
+		t.Errorf("session = %+v, want service/ci-shop with the key's ID and the token's times, valid only on its own host",
+			s)
 	}
 	if diff := cmp.Diff([]string{"service/ci", "service/deployers"}, s.Identity.Groups); diff != "" {
-		t.Error(diff)
+		t.Errorf("groups differ (-want +got):\n%s", diff)
 	}
 	if err := s.Identity.Validate(); err != nil {
 		t.Error(err)
@@ -146,11 +147,12 @@ func TestAServiceCallsWithATokenOfItsKey(t *testing.T) {
 
 	other, err := m.verify(m.view(nil), now, m.call(), m.token(m.key, now, 2*time.Hour))
 	if err != nil || s.ID == other.ID || len(s.ID) > 40 || strings.Contains(token, s.ID) {
-		t.Errorf("the tokens have the ids %s and %s: %v", s.ID, other.ID, err)
+		t.Errorf("session IDs of two tokens = %s and %s (error %v), want distinct IDs of at most 40 bytes that are not part of the token",
+			s.ID, other.ID, err)
 	}
 
 	if !service.IsKeyToken(token) || service.IsKeyToken("e30.e30.e30") {
-		t.Error("a token is not known by its header")
+		t.Error("IsKeyToken does not distinguish a key token from another JWT")
 	}
 
 	parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.EdDSA})
@@ -158,7 +160,7 @@ func TestAServiceCallsWithATokenOfItsKey(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := parsed.Verify(m.key.PublicKey()); err != nil {
-		t.Errorf("other programs cannot verify it: %v", err)
+		t.Errorf("go-jose cannot verify the token: %v", err)
 	}
 }
 
@@ -198,7 +200,7 @@ func TestATokenCountsAsLongAsItsKey(t *testing.T) {
 			s, err := m.verify(view, at, m.call(), m.token(m.key, now, 100*day))
 			open, errOpen := service.Recheck(view, at, m.call(), before)
 			if diff := cmp.Diff(text(err), text(errOpen)); diff != "" {
-				t.Errorf("an open connection is judged otherwise: %s", diff)
+				t.Errorf("Recheck of an open connection and ByKey return different errors (-ByKey +Recheck):\n%s", diff)
 			}
 
 			if tc.until == 0 {
@@ -209,7 +211,8 @@ func TestATokenCountsAsLongAsItsKey(t *testing.T) {
 				t.Fatal(err)
 			}
 			if !s.Expires.Equal(now.Add(tc.until)) || !open.Expires.Equal(s.Expires) {
-				t.Errorf("it expires at %v, an open connection at %v", s.Expires, open.Expires)
+				t.Errorf("a new session expires at %v and an open connection at %v, want both %v after the start",
+					s.Expires, open.Expires, tc.until)
 			}
 		})
 	}
@@ -233,7 +236,7 @@ func text(err error) string {
 func wantRefusal(t *testing.T, err error, kind fault.Kind, text string) {
 	t.Helper()
 	if !fault.Is(err, kind) || !strings.Contains(err.Error(), text) {
-		t.Errorf("%v (%v), want %v: %s", err, fault.KindOf(err), kind, text)
+		t.Errorf("got error %v (kind %v), want kind %v with %q", err, fault.KindOf(err), kind, text)
 	}
 }
 
@@ -264,7 +267,7 @@ func TestAKeyIsForItsCallsAlone(t *testing.T) {
 			wantRefusal(t, err, fault.Denied, tc.text)
 			var refused *service.RefusedError
 			if !errors.As(err, &refused) || refused.Session.Identity.Subject != "service/ci-shop" {
-				t.Errorf("%v does not say for the audit log who called", err)
+				t.Errorf("error %v is not a RefusedError that names service/ci-shop for the audit log", err)
 			}
 		})
 	}
@@ -289,14 +292,14 @@ func TestARevokedServiceIsRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 		if !tc.block && r.Over(now.Add(keyring.MaxKeyTTL)) {
-			t.Errorf("%s: the revocation ends before the tokens that it refuses", name)
+			t.Errorf("%s: the revocation expires before the tokens that it must refuse", name)
 		}
 
 		m.records.Revocations = map[keyring.RevocationKind]map[string]*keyring.Revocation{
 			keyring.RevokeSubject: {r.Value: &r}}
 		_, err = m.verify(m.view(nil), now.Add(2*time.Hour), m.call(), m.token(m.key, r.At.Add(tc.issued), 3*time.Hour))
 		if tc.ok && err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want the token accepted", name, err)
 		}
 		if !tc.ok {
 			did := map[bool]string{true: "blocked", false: "revoked"}[tc.block]
@@ -356,7 +359,7 @@ func TestForgedTokensAreRefused(t *testing.T) {
 	} {
 		_, err := m.verify(m.view(nil), now, m.call(), tc.token)
 		if !fault.Is(err, fault.Unauthenticated) || !strings.Contains(err.Error(), tc.text) {
-			t.Errorf("%s: %v, want %s", name, err, tc.text)
+			t.Errorf("%s: got error %v, want an Unauthenticated error with %q", name, err, tc.text)
 		}
 	}
 }
@@ -384,10 +387,10 @@ func FuzzByKey(f *testing.F) {
 
 		parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.EdDSA})
 		if err != nil {
-			t.Fatalf("accepted what go-jose cannot parse: %v", err)
+			t.Fatalf("ByKey accepted a token that go-jose cannot parse: %v", err)
 		}
 		if _, err := parsed.Verify(m.key.PublicKey()); err != nil {
-			t.Fatalf("accepted what go-jose refuses: %v", err)
+			t.Fatalf("ByKey accepted a token whose signature go-jose rejects: %v", err)
 		}
 	})
 }

@@ -33,7 +33,8 @@ func TestKeysAreFetchedForATokenThatFits(t *testing.T) {
 	verify := func(what, token string, ok bool, fetches int64) {
 		t.Helper()
 		if _, err := m.verify(v, host, token); (err == nil) != ok || p.fetches.Load() != fetches {
-			t.Errorf("%s: %v, after %d fetches, want %d", what, err, p.fetches.Load(), fetches)
+			t.Errorf("token %s: got error %v after %d key fetches, want %d fetches and accepted: %v",
+				what, err, p.fetches.Load(), fetches, ok)
 		}
 	}
 
@@ -66,7 +67,7 @@ func TestAKeyThatThePlatformHasWithdrawnDoesNotCount(t *testing.T) {
 	}
 
 	if _, err := m.verify(v, host, known); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("signed with the first key: %v", err)
+		t.Errorf("token signed with the withdrawn key: got error %v, want Unauthenticated", err)
 	}
 }
 
@@ -75,12 +76,12 @@ func TestCheckSaysWhyKeysCannotBeFetched(t *testing.T) {
 	p, m, _ := served(t)
 	s := m.config.Services["job"]
 	if got := service.Check(t.Context(), s); got != nil {
-		t.Errorf("%q", got)
+		t.Errorf("Check while the platform is up = %q, want no warning", got)
 	}
 
 	p.down.Store(true)
 	if got := service.Check(t.Context(), s); len(got) != 1 || !strings.HasSuffix(got[0], "answers 502") {
-		t.Errorf("%q", got)
+		t.Errorf("Check while the platform is down = %q, want one warning that ends with \"answers 502\"", got)
 	}
 }
 
@@ -90,7 +91,7 @@ func TestKeysCountForADayWhileThePlatformIsDown(t *testing.T) {
 	p.down.Store(true)
 	v := m.verifier()
 	if _, err := m.verify(v, host, token(nil)); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("before the first keys: %v", err)
+		t.Errorf("before any keys were fetched: got error %v, want Unavailable", err)
 	}
 
 	p.down.Store(false)
@@ -102,12 +103,12 @@ func TestKeysCountForADayWhileThePlatformIsDown(t *testing.T) {
 	p.down.Store(true)
 	m.later(24*time.Hour - time.Second)
 	if _, err := m.verify(v, host, token(nil)); err != nil {
-		t.Errorf("within a day: %v", err)
+		t.Errorf("within a day of the last fetch: got error %v, want none", err)
 	}
 
 	m.later(time.Second)
 	if _, err := m.verify(v, host, token(nil)); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("after a day: %v", err)
+		t.Errorf("a day after the last fetch: got error %v, want Unavailable", err)
 	}
 }
 
@@ -121,7 +122,7 @@ func TestKeysAreFetchedBeforeTheFirstToken(t *testing.T) {
 
 	<-p.asked
 	if _, err := m.verify(v, host, token(nil)); err != nil || p.fetches.Load() != 1 {
-		t.Errorf("%v, after %d fetches", err, p.fetches.Load())
+		t.Errorf("first token: got error %v after %d key fetches, want no error and 1 fetch", err, p.fetches.Load())
 	}
 
 	cancel()
@@ -165,14 +166,14 @@ func TestAnOpenCallEndsWhenTheServiceMayNotGoOn(t *testing.T) {
 			tc.change(m)
 			if err := v.Holds(m.view, s); tc.want == "" && err != nil || tc.want != "" && (!fault.Is(err,
 				fault.Unauthenticated) || !strings.Contains(err.Error(), tc.want)) {
-				t.Errorf("the open call: %v, want %q", err, tc.want)
+				t.Errorf("Holds for the open call: got error %v, want %q (empty means no error)", err, tc.want)
 			}
 
 			if tc.want == "has changed" {
 				return
 			}
 			if _, err := m.verify(v, host, token); (err == nil) != (tc.want == "") {
-				t.Errorf("the next call: %v, want %q", err, tc.want)
+				t.Errorf("Verify for a new call: got error %v, want %q (empty means no error)", err, tc.want)
 			}
 		})
 	}
@@ -197,13 +198,13 @@ func TestTwoPlatformsWithOneIssuer(t *testing.T) {
 	for name, p := range map[string]*platform{"east": east, "west": west} {
 		s, err := m.verify(m.verifier(), host, p.sign(with(t, m.now, kubernetes, nil)))
 		if err != nil || s.Identity.Subject != "service/"+name {
-			t.Errorf("%s: %+v, %v", name, s, err)
+			t.Errorf("token of cluster %s: session %+v, error %v; want the service of the same name", name, s, err)
 		}
 	}
 
 	if _, err := m.verify(m.verifier(), host, third.sign(with(t, m.now, kubernetes, nil))); err == nil ||
 		errors.Is(err, service.ErrNotOurs) {
-		t.Errorf("a third cluster: %v", err)
+		t.Errorf("token of a third cluster: got error %v, want a refusal other than ErrNotOurs", err)
 	}
 }
 
@@ -220,16 +221,16 @@ func TestATokenIsNoOtherServiceWhileItsKeysCannotBeFetched(t *testing.T) {
 
 	p.down.Store(true)
 	if s, err := m.verify(v, host, fork); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("without the keys: %+v, %v", s, err)
+		t.Errorf("fork token while the keys cannot be fetched: session %+v, error %v; want Unavailable", s, err)
 	}
 	if _, err := m.verify(v, host, p.sign(with(t, m.now, claims, map[string]any{"iss": issuer}))); err != nil {
-		t.Errorf("a token of the other service: %v", err)
+		t.Errorf("token of the service with inline keys: got error %v, want none", err)
 	}
 
 	p.down.Store(false)
 	m.later(10 * time.Second)
 	if s, err := m.verify(v, host, fork); err != nil || s.Identity.Subject != "service/forks" {
-		t.Errorf("with the keys: %+v, %v", s, err)
+		t.Errorf("fork token after the keys were fetched: session %+v, error %v; want service/forks", s, err)
 	}
 }
 
@@ -244,12 +245,13 @@ func TestTheServiceWithTheMostClaimsCounts(t *testing.T) {
 
 	m := newMesh(t, of("all", "")+of("main", ", ref: refs/heads/main")+of("other", ", ref: refs/heads/x, actor: octocat"))
 	if s, err := m.verify(m.verifier(), host, token); err != nil || s.Identity.Subject != "service/main" {
-		t.Errorf("%+v, %v", s, err)
+		t.Errorf("Verify = %+v, error %v; want service/main", s, err)
 	}
 
 	m.apply(of("main", ", ref: refs/heads/main") + of("prod", ", environment: prod"))
 	if _, err := m.verify(m.verifier(), host, token); !fault.Is(err, fault.Unauthenticated) ||
 		!strings.Contains(err.Error(), "the services main and prod") {
-		t.Error(err)
+		t.Errorf("two services with equally many claims: got error %v, want an Unauthenticated error that names main and prod",
+			err)
 	}
 }

@@ -90,7 +90,7 @@ func TestTokensOfPlatforms(t *testing.T) {
 				s, err := m.verify(v, host, token)
 				if tc.want != "" {
 					if !errors.Is(err, service.ErrNotOurs) || !strings.HasSuffix(err.Error(), ": "+tc.want) {
-						t.Errorf("%v, want ErrNotOurs: %s", err, tc.want)
+						t.Errorf("Verify: got error %v, want ErrNotOurs with the reason %s", err, tc.want)
 					}
 					continue
 				}
@@ -99,12 +99,13 @@ func TestTokensOfPlatforms(t *testing.T) {
 				}
 				if s.Identity.Subject != "service/deploy" || !s.IssuedAt.Equal(m.now) ||
 					!cmp.Equal(s.Identity.Groups, []string{"service/all", "service/ci"}) || s.Identity.Validate() != nil {
-					t.Errorf("%+v", s)
+					t.Errorf("session = %+v, want a valid identity service/deploy in the groups all and ci, with the token's issue time",
+						s)
 				}
 
 				if _, err := m.verify(v, "pay.example.com", token); !fault.Is(err, fault.Unauthenticated) ||
 					errors.Is(err, service.ErrNotOurs) {
-					t.Errorf("on another host: %v", err)
+					t.Errorf("Verify on another host: got error %v, want Unauthenticated and not ErrNotOurs", err)
 				}
 			}
 		})

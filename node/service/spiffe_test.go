@@ -113,7 +113,7 @@ func TestJWTSVIDs(t *testing.T) {
 			m := newMesh(t, invoicer(d, tc.configured))
 			s, err := m.verify(m.verifier(), host, tc.token)
 			if tc.ok && (err != nil || s.Identity.Subject != "service/invoicer") || !tc.ok && err == nil {
-				t.Errorf("%+v, %v", s, err)
+				t.Errorf("Verify = %+v, error %v; want accepted as service/invoicer: %v", s, err, tc.ok)
 			}
 		})
 	}
@@ -208,9 +208,9 @@ func TestX509SVIDs(t *testing.T) {
 				s, err := v.ByCertificate(m.view, &tls.ConnectionState{PeerCertificates: []*x509.Certificate{c}})
 				switch {
 				case tc.want == "" && (err != nil || s.Identity.Subject != "service/invoicer" || v.Holds(m.view, s) != nil):
-					t.Errorf("%+v, %v", s, err)
+					t.Errorf("ByCertificate = %+v, error %v; want a valid session of service/invoicer", s, err)
 				case tc.want != "" && (!fault.Is(err, fault.Unauthenticated) || !strings.Contains(err.Error(), tc.want)):
-					t.Errorf("%v, want %q", err, tc.want)
+					t.Errorf("ByCertificate: got error %v, want an Unauthenticated error with %q", err, tc.want)
 				}
 			}
 		})
@@ -220,23 +220,24 @@ func TestX509SVIDs(t *testing.T) {
 		ClientSessionCache: tls.NewLRUClientSessionCache(1), ServerName: host, Time: m.clock}
 	m.apply("")
 	if conn, asked := handshake(t, server, client); asked != nil || len(conn.PeerCertificates) > 0 {
-		t.Error("the client was asked although no service has a SPIFFE ID")
+		t.Error("the server requested a client certificate although no service has a SPIFFE ID")
 	}
 	if conn, _ := handshake(t, server, client); !conn.DidResume {
-		t.Error("a client that was not asked cannot resume")
+		t.Error("the second connection without a client certificate did not resume its TLS session")
 	}
 	if _, err := v.ByCertificate(m.view, nil); !errors.Is(err, service.ErrNotOurs) {
-		t.Errorf("no certificate: %v", err)
+		t.Errorf("ByCertificate without a certificate: got error %v, want ErrNotOurs", err)
 	}
 
 	m.apply(invoicer(d, id))
 	for i := range 2 {
 		conn, asked := handshake(t, server, client)
 		if conn.DidResume != (i == 1) || i == 0 && (asked == nil || len(asked.AcceptableCAs) != 1) {
-			t.Errorf("connection %d: resumed %t, asked %+v", i, conn.DidResume, asked)
+			t.Errorf("connection %d: resumed %t, certificate request %+v; want a full handshake that names one CA first, then a resumption",
+				i, conn.DidResume, asked)
 		}
 		if s, err := v.ByCertificate(m.view, &conn); err != nil || s.Identity.Subject != "service/invoicer" {
-			t.Errorf("connection %d: %+v, %v", i, s, err)
+			t.Errorf("connection %d: ByCertificate = %+v, error %v; want service/invoicer", i, s, err)
 		}
 	}
 }

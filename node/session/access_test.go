@@ -32,22 +32,23 @@ func TestAnAccessTokenOpensOneRouteAndIsNoSession(t *testing.T) {
 			"on its route, without mcp": func() (*session.Session, error) { return v.VerifyBearer(m.view, &plain, token) },
 		} {
 			if _, err := verify(); !errors.Is(err, session.ErrInvalid) {
-				t.Errorf("%s, %s: %v, want it refused", name, cache, err)
+				t.Errorf("%s, %s: got error %v, want ErrInvalid", name, cache, err)
 			}
 		}
 
 		s, err := v.VerifyBearer(m.view, m.route("billing"), token)
 		if err != nil || s.Client != made.Client || s.ID != made.ID || s.On("payroll.example.com") == nil {
-			t.Fatalf("on its route, %s: %+v, %v", cache, s, err)
+			t.Fatalf("VerifyBearer on its own route, %s: session %+v, error %v; want the minted session, valid only on its host",
+				cache, s, err)
 		}
 	}
 
 	if !session.IsSession(token, m.view.Config.Settings) {
-		t.Error("a proxy would give the token to an application")
+		t.Error("IsSession(access token) = false, want true so that a proxy does not pass it to an application")
 	}
 
 	if _, err := v.VerifyBearer(m.revoke(keyring.RevokeSession, made.ID, false), m.route("billing"), token); !errors.Is(err,
 		session.ErrRevoked) {
-		t.Errorf("after the revocation of its session: %v", err)
+		t.Errorf("VerifyBearer after the session was revoked: got error %v, want ErrRevoked", err)
 	}
 }

@@ -36,7 +36,7 @@ func BenchmarkSignatureAlone(b *testing.B) {
 	defer cpu(b)()
 	for b.Loop() {
 		if !ed25519.Verify(public, message, signature) {
-			b.Fatal("refused")
+			b.Fatal("ed25519.Verify rejected a valid signature")
 		}
 	}
 }

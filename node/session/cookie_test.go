@@ -26,10 +26,10 @@ func (b *browser) take(t *testing.T, w *httptest.ResponseRecorder) {
 
 	for _, c := range w.Result().Cookies() {
 		if !c.Secure || !c.HttpOnly || c.SameSite != http.SameSiteLaxMode || c.Path != "/" || c.Domain != "" {
-			t.Errorf("cookie %s: %+v", c.Name, c)
+			t.Errorf("cookie %s = %+v, want Secure, HttpOnly, SameSite=Lax, path / and no domain", c.Name, c)
 		}
 		if n := len(c.Raw); n > 4096 {
-			t.Errorf("cookie %s: %d bytes", c.Name, n)
+			t.Errorf("cookie %s has %d bytes, want at most 4096", c.Name, n)
 		}
 
 		if c.MaxAge < 0 {
@@ -64,7 +64,7 @@ func TestACookieOfAnySizeComesBack(t *testing.T) {
 		session.WriteCookie(w, token, time.Hour)
 		b.take(t, w)
 		if got := session.ReadCookie(b.request()); got != token {
-			t.Errorf("%d bytes came back as %d", size, len(got))
+			t.Errorf("wrote a token of %d bytes and read back %d bytes, want the same token", size, len(got))
 		}
 	}
 
@@ -72,7 +72,7 @@ func TestACookieOfAnySizeComesBack(t *testing.T) {
 	session.ClearCookie(w, b.request())
 	b.take(t, w)
 	if len(b.values) != 0 || session.ReadCookie(b.request()) != "" {
-		t.Errorf("left after clearing: %d", len(b.values))
+		t.Errorf("cookies left after ClearCookie = %d, want 0", len(b.values))
 	}
 }
 
@@ -99,14 +99,14 @@ func TestCookiesThatAreNotRead(t *testing.T) {
 			r.Header["Cookie"] = lines
 		}
 		if got := session.ReadCookie(r); got != "" {
-			t.Errorf("%s: read %.40q", what, got)
+			t.Errorf("%s: ReadCookie = %.40q, want no token", what, got)
 		}
 	}
 
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	r.Header["Cookie"] = []string{"a=1", "b=2;" + name + "=token ;c=3", name + "=token"}
 	if got := session.ReadCookie(r); got != "token" {
-		t.Errorf("among others: %q", got)
+		t.Errorf("ReadCookie among other cookies = %q, want \"token\"", got)
 	}
 }
 
@@ -135,7 +135,7 @@ func TestStripLeavesOtherCookiesAlone(t *testing.T) {
 		}
 		session.StripCookies(h)
 		if diff := cmp.Diff(tc.want, h["Cookie"]); diff != "" {
-			t.Errorf("%s:\n%s", name, diff)
+			t.Errorf("%s: Cookie header after StripCookies differs (-want +got):\n%s", name, diff)
 		}
 	}
 }

@@ -42,10 +42,10 @@ func FuzzVerify(f *testing.F) {
 		if err == nil {
 			parsed, joseErr := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.EdDSA})
 			if joseErr != nil {
-				t.Fatalf("accepted what go-jose cannot parse: %v", joseErr)
+				t.Fatalf("Verify accepted a token that go-jose cannot parse: %v", joseErr)
 			}
 			if _, joseErr = parsed.Verify(m.private["eu"].Public()); joseErr != nil || s == nil {
-				t.Fatalf("accepted what go-jose refuses: %v", joseErr)
+				t.Fatalf("Verify accepted a token whose signature go-jose rejects: %v", joseErr)
 			}
 			return
 		}
@@ -54,7 +54,8 @@ func FuzzVerify(f *testing.F) {
 		newer := errors.As(err, &unknown) && unknown.Newer
 		if kind := fault.KindOf(err); newer && kind != fault.Unavailable || !newer &&
 			kind != fault.Unauthenticated {
-			t.Fatalf("%v: kind %v", err, kind)
+			t.Fatalf("Verify: got error %v of kind %v, want Unavailable for a newer key and Unauthenticated otherwise",
+				err, kind)
 		}
 	})
 }
@@ -74,17 +75,17 @@ func FuzzCookies(f *testing.F) {
 		r := httptest.NewRequest(http.MethodGet, "/", nil)
 		r.Header["Cookie"] = []string{line}
 		if token := session.ReadCookie(r); len(token) > session.MaxToken || strings.ContainsAny(token, "~;") {
-			t.Fatalf("read %d bytes: %.80q", len(token), token)
+			t.Fatalf("ReadCookie returned %d bytes (%.80q), want at most MaxToken bytes without ~ or ;", len(token), token)
 		}
 
 		session.StripCookies(r.Header)
 		if token := session.ReadCookie(r); token != "" {
-			t.Fatalf("left %q", token)
+			t.Fatalf("ReadCookie after StripCookies = %q, want no token", token)
 		}
 		session.StripCookies(r.Header)
 		for pair := range strings.SplitSeq(strings.Join(r.Header["Cookie"], ";"), ";") {
 			if strings.HasPrefix(strings.ToLower(strings.Trim(pair, " \t")), "__host-iapmesh_") {
-				t.Fatalf("left %q", pair)
+				t.Fatalf("the cookie %q remains after StripCookies", pair)
 			}
 		}
 
@@ -100,7 +101,7 @@ func FuzzCookies(f *testing.F) {
 			back.AddCookie(c)
 		}
 		if session.ReadCookie(back) != token {
-			t.Fatalf("a token of %d bytes did not come back", len(token))
+			t.Fatalf("ReadCookie did not return the written token of %d bytes", len(token))
 		}
 	})
 }
@@ -121,17 +122,18 @@ func FuzzReadCredentials(f *testing.F) {
 		r.Header["Proxy-Authorization"], r.Header["Authorization"] = []string{proxy}, slices.Repeat([]string{line}, 9)
 		found := session.ReadCredentials(r)
 		if len(found) > 4 {
-			t.Fatalf("read %d", len(found))
+			t.Fatalf("ReadCredentials returned %d credentials, want at most 4", len(found))
 		}
 
 		for _, c := range found {
 			if c.Token == "" || session.IsSession(c.Token, m.view.Config.Settings) && len(c.Token) > session.MaxToken {
-				t.Fatalf("read %d bytes", len(c.Token))
+				t.Fatalf("ReadCredentials returned a token of %d bytes, want it non-empty and, for a session, at most MaxToken",
+					len(c.Token))
 			}
 			delete(r.Header, c.Header)
 		}
 		if left := session.ReadCredentials(r); left != nil {
-			t.Fatalf("left %v", left)
+			t.Fatalf("credentials after their headers were deleted = %v, want none", left)
 		}
 	})
 }

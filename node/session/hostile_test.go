@@ -113,13 +113,13 @@ func TestWhatIsSignedButWrongIsRefused(t *testing.T) {
 			v := m.verifier()
 			p := m.parts()
 			if _, err := v.Verify(m.view, m.route("billing"), p.by(t, m.private["eu"])); err != nil {
-				t.Fatalf("unbent: %v", err)
+				t.Fatalf("Verify of the unmodified token: %v", err)
 			}
 
 			bend(m, p)
 			_, err := v.Verify(m.view, m.route("billing"), p.by(t, m.private["eu"]))
 			if !errors.Is(err, session.ErrInvalid) || !fault.Is(err, fault.Unauthenticated) {
-				t.Errorf("%v", err)
+				t.Errorf("Verify of the modified token: got error %v, want ErrInvalid of kind Unauthenticated", err)
 			}
 		})
 	}
@@ -204,10 +204,10 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 			t.Parallel()
 			_, err := m.verifier().Verify(m.view, m.route("billing"), token)
 			if !errors.Is(err, session.ErrInvalid) {
-				t.Errorf("%v", err)
+				t.Errorf("Verify: got error %v, want ErrInvalid", err)
 			}
 			if err != nil && cut > 0 && strings.Contains(err.Error(), good[cut-20:cut]) {
-				t.Error("the error echoes the token")
+				t.Error("the error contains part of the token")
 			}
 		})
 	}
@@ -229,7 +229,7 @@ func TestATamperedTokenIsRefused(t *testing.T) {
 			b[i] = 'A'
 		}
 		if _, err := v.Verify(m.view, m.route("billing"), string(b)); err == nil {
-			t.Fatalf("byte %d changed, and accepted", i)
+			t.Fatalf("Verify accepted the token with byte %d changed", i)
 		}
 	}
 }
@@ -275,10 +275,10 @@ func TestATokenOfOnePurposeIsRefusedForEveryOther(t *testing.T) {
 		for used, use := range uses {
 			err := use(token)
 			if made == used && err != nil {
-				t.Errorf("%s: %v", made, err)
+				t.Errorf("%s token used for its own purpose: got error %v, want none", made, err)
 			}
 			if made != used && !errors.Is(err, session.ErrInvalid) {
-				t.Errorf("%s used as %s: %v", made, used, err)
+				t.Errorf("%s token used as %s: got error %v, want ErrInvalid", made, used, err)
 			}
 		}
 	}
@@ -297,30 +297,30 @@ func TestATicketIsBoundAsASessionIs(t *testing.T) {
 	v := m.verifier()
 	verify := func(route string) error { return v.VerifyAs(m.view, m.route(route), purpose, token, &body) }
 	if err := verify("billing"); err != nil || body != "body" {
-		t.Errorf("%v, %q", err, body)
+		t.Errorf("VerifyAs on the signer's route: error %v, body %q; want \"body\"", err, body)
 	}
 	if err := verify("payroll"); !errors.Is(err, session.ErrInvalid) {
-		t.Errorf("a route that its node does not speak for: %v", err)
+		t.Errorf("VerifyAs on a route that the signer does not serve: got error %v, want ErrInvalid", err)
 	}
 
 	if err := v.VerifyAs(m.view, nil, purpose, token, &body); err == nil {
-		t.Error("accepted without a route")
+		t.Error("VerifyAs without a route succeeded, want an error")
 	}
 	if err := v.VerifyAs(m.view, m.route("billing"), session.Purpose{}, token, &body); err == nil {
-		t.Error("accepted without a purpose")
+		t.Error("VerifyAs without a purpose succeeded, want an error")
 	}
 	if _, err := m.minter("eu").Sign(m.view, session.Purpose{}, "body"); err == nil {
-		t.Error("signed without a purpose")
+		t.Error("Sign without a purpose succeeded, want an error")
 	}
 
 	m.now = m.now.Add(time.Minute + keyring.Skew)
 	if err := verify("billing"); !errors.Is(err, session.ErrExpired) {
-		t.Errorf("after its minute: %v", err)
+		t.Errorf("VerifyAs after the ticket's minute: got error %v, want ErrExpired", err)
 	}
 
 	m.now = m.now.Add(-keyring.Skew)
 	m.editNode("bill", func(n *keyring.Node) { n.State = keyring.NodeQuarantined })
 	if err := verify("billing"); !errors.Is(err, session.ErrRevoked) {
-		t.Errorf("by a quarantined node: %v", err)
+		t.Errorf("VerifyAs after the signer was quarantined: got error %v, want ErrRevoked", err)
 	}
 }

@@ -197,25 +197,26 @@ func TestARotation(t *testing.T) {
 
 		time.Sleep(24*time.Hour*9/10 - time.Second)
 		if got := r.of(keyring.SigningAnnounced); len(got) != 0 {
-			t.Fatalf("announced early: %v", got)
+			t.Fatalf("keys announced before 90%% of the rotation period = %v, want none", got)
 		}
 
 		time.Sleep(24 * time.Hour / 10)
 		synctest.Wait()
 		next := r.of(keyring.SigningAnnounced)
 		if len(next) != 1 || r.signs(t) != first {
-			t.Fatalf("announced %v, signs with %s", next, r.signs(t))
+			t.Fatalf("announced keys %v, signing key %s; want one announced key, and the first key still signing",
+				next, r.signs(t))
 		}
 
 		time.Sleep(time.Hour)
 		if r.times() != 1 {
-			t.Errorf("asked %d times while one is announced", r.times())
+			t.Errorf("announcements = %d, want 1 while the key awaits promotion", r.times())
 		}
 
 		r.promote(next[0])
 		synctest.Wait()
 		if got := r.signs(t); got != next[0] {
-			t.Errorf("signs with %s, want %s", got, next[0])
+			t.Errorf("signing key after the promotion = %s, want %s", got, next[0])
 		}
 
 		r.commit(func(c *keyring.Contents) {
@@ -225,7 +226,7 @@ func TestARotation(t *testing.T) {
 		})
 		synctest.Wait()
 		if got := r.onDisk(t); len(got) != 1 || got[0] != next[0]+".key" {
-			t.Errorf("on disk: %v", got)
+			t.Errorf("files on disk after the old key retired = %v, want only the new key", got)
 		}
 	})
 }
@@ -249,7 +250,7 @@ func TestWhatAsksForASuccessor(t *testing.T) {
 				synctest.Wait()
 
 				if got := append(r.of(keyring.SigningAnnounced), r.of(keyring.SigningActive)...); r.times() != 1 {
-					t.Errorf("asked %d times; %v", r.times(), got)
+					t.Errorf("announcements = %d, want 1; announced and active keys: %v", r.times(), got)
 				}
 				r.signs(t) // the successor of a revoked key signs immediately
 			})
@@ -274,7 +275,7 @@ func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
 		time.Sleep(10 * time.Minute)
 		files := r.onDisk(t)
 		if n := r.times(); len(files) != 2 || n < 5 || n > 60 {
-			t.Fatalf("%v on disk, asked %d times in ten minutes", files, n)
+			t.Fatalf("files on disk %v, %d announcements in ten minutes; want 2 files and 5 to 60 announcements", files, n)
 		}
 
 		r.stop()
@@ -291,10 +292,10 @@ func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
 
 		next := r.of(keyring.SigningAnnounced)
 		if len(next) != 1 || len(r.onDisk(t)) != 2 || !bytes.Contains([]byte(files[0]+files[1]), []byte(next[0])) {
-			t.Errorf("announced %v, had %v", next, files)
+			t.Errorf("keys announced after the restart = %v, want exactly the pending key from the files %v", next, files)
 		}
 		if r.signs(t) != first {
-			t.Error("signs with a key that is only announced")
+			t.Error("the node signs with a key that is only announced, want the first key")
 		}
 	})
 }
@@ -312,7 +313,7 @@ func TestAKeyThatTheStateForgot(t *testing.T) {
 
 		active := r.of(keyring.SigningActive)
 		if len(active) != 1 || active[0] == first || r.signs(t) != active[0] || len(r.onDisk(t)) != 1 {
-			t.Errorf("active %v, on disk %v", active, r.onDisk(t))
+			t.Errorf("active keys %v, files on disk %v; want one new key that signs, and only its file", active, r.onDisk(t))
 		}
 	})
 }
@@ -338,12 +339,12 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 	path := filepath.Join(dir, m.kid("eu")+".key")
 	info, err := os.Stat(path)
 	if err != nil || info.Mode().Perm() != 0o600 {
-		t.Fatalf("%v, %v", info.Mode(), err)
+		t.Fatalf("key file: mode %v, error %v; want mode 0600", info.Mode(), err)
 	}
 	content, err := os.ReadFile(path)
 	if err != nil || bytes.Contains(content, m.private["eu"].Seed()) ||
 		bytes.Contains(content, []byte(`"version":1`)) {
-		t.Error("not sealed")
+		t.Error("the key file is unreadable or contains plaintext, want it sealed")
 	}
 
 	reopened, err := open("eu")
@@ -352,18 +353,18 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 	}
 	if _, s, err := session.NewMinter(reopened, m.clock).Mint(m.view,
 		session.Grant{Identity: ana()}); err != nil || s.KID != m.kid("eu") {
-		t.Errorf("after a restart: %v", err)
+		t.Errorf("Mint after a restart: got error %v, want a session signed with the stored key", err)
 	}
 
 	if _, err := open("bill"); err == nil {
-		t.Error("another node's file opened")
+		t.Error("OpenKeys accepted another node's key file, want an error")
 	}
 	moved := filepath.Join(dir, m.kid("bill")+".key")
 	if err := os.Rename(path, moved); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := open("eu"); err == nil {
-		t.Error("a file under another name opened")
+		t.Error("OpenKeys accepted a key file that was renamed to another key ID, want an error")
 	}
 
 	if err := os.Remove(moved); err != nil {
@@ -373,10 +374,10 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := open("eu"); err != nil {
-		t.Errorf("a torn file of a crash: %v", err)
+		t.Errorf("OpenKeys with a partial file from a crash: got error %v, want none", err)
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) != 0 {
-		t.Errorf("left: %v, %v", left, err)
+		t.Errorf("files left = %v (error %v), want the partial file deleted", left, err)
 	}
 }
 
@@ -393,7 +394,7 @@ func TestANewerKeyFileIsNotCalledDamaged(t *testing.T) {
 
 	_, err = session.OpenKeys(session.KeysConfig{Node: "eu", Dir: dir, Sealer: sealer{}})
 	if !errors.Is(err, fileformat.ErrNewer) || bytes.Contains([]byte(err.Error()), []byte("damaged")) {
-		t.Errorf("%v, want that it is newer, and no advice for a damaged file", err)
+		t.Errorf("OpenKeys: got error %v, want ErrNewer without the word \"damaged\"", err)
 	}
 }
 
@@ -411,7 +412,7 @@ func TestOnlyAProxyAsksForKeys(t *testing.T) {
 
 		time.Sleep(48 * time.Hour)
 		if r.times() != 0 {
-			t.Errorf("a quarantined node asked %d times", r.times())
+			t.Errorf("announcements by a quarantined node = %d, want 0", r.times())
 		}
 	})
 }

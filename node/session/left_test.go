@@ -60,22 +60,22 @@ func TestANodeThatLeftSignsNoMore(t *testing.T) {
 			tc.change(m)
 			for how, v := range map[string]*session.Verifier{"cached": cached, "cold": m.verifier()} {
 				if _, err := v.Verify(m.view, m.route("billing"), token); !errors.Is(err, tc.want) {
-					t.Errorf("%s: %v, want %v", how, err, tc.want)
+					t.Errorf("Verify (%s): got error %v, want %v", how, err, tc.want)
 				}
 				if _, err := v.Identify(m.view, token); !errors.Is(err, tc.want) {
-					t.Errorf("%s, identify: %v, want %v", how, err, tc.want)
+					t.Errorf("Identify (%s): got error %v, want %v", how, err, tc.want)
 				}
 			}
 
 			var body string
 			if err := m.verifier().VerifyAs(m.view, m.route("billing"), session.Handoff("billing.example.com"),
 				ticket, &body); !errors.Is(err, tc.want) {
-				t.Errorf("a ticket: %v, want %v", err, tc.want)
+				t.Errorf("VerifyAs for a ticket: got error %v, want %v", err, tc.want)
 			}
 
 			live.Recheck(m.view)
 			if err := context.Cause(open); !errors.Is(err, tc.want) {
-				t.Errorf("what is open: %v, want %v", err, tc.want)
+				t.Errorf("cause for the open request = %v, want %v", err, tc.want)
 			}
 		})
 	}

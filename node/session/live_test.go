@@ -40,7 +40,7 @@ func TestNothingSlipsThroughBetweenTwoViewsOfOneRevision(t *testing.T) {
 		session.Entry{View: before, Session: s, Route: m.route("billing")})
 	defer release()
 	if !errors.Is(context.Cause(ctx), session.ErrNodeEnded) {
-		t.Errorf("cause %v", context.Cause(ctx))
+		t.Errorf("cancellation cause = %v, want ErrNodeEnded", context.Cause(ctx))
 	}
 }
 
@@ -103,12 +103,12 @@ func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
 
 				if tc.want == nil {
 					if ctx.Err() != nil {
-						t.Errorf("ended: %v", context.Cause(ctx))
+						t.Errorf("the request was canceled with %v, want it to continue", context.Cause(ctx))
 					}
 					return
 				}
 				if !errors.Is(context.Cause(ctx), tc.want) {
-					t.Errorf("cause %v, want %v", context.Cause(ctx), tc.want)
+					t.Errorf("cancellation cause = %v, want %v", context.Cause(ctx), tc.want)
 				}
 			})
 		}
@@ -130,7 +130,7 @@ func TestAnOlderViewEndsNothingOfANewerOne(t *testing.T) {
 
 	live.Recheck(old)
 	if ctx.Err() != nil {
-		t.Errorf("ended: %v", context.Cause(ctx))
+		t.Errorf("the request was canceled with %v, want it to continue", context.Cause(ctx))
 	}
 }
 
@@ -163,7 +163,7 @@ func TestARefusalByAReplacedViewIsDecidedAgain(t *testing.T) {
 
 				time.Sleep(time.Minute + time.Second)
 				if cause := context.Cause(open); !replaced.Load() || !errors.Is(cause, want) {
-					t.Errorf("the cause is %v, want %v; the view was replaced: %t", cause, want, replaced.Load())
+					t.Errorf("cancellation cause = %v, want %v; view replaced = %t, want true", cause, want, replaced.Load())
 				}
 			})
 		})
@@ -186,11 +186,11 @@ func TestStatsCountWhatIsOpen(t *testing.T) {
 	}
 
 	if diff := cmp.Diff(session.Stats{Sessions: 2, Requests: 2, Streams: 2}, live.Stats(nil)); diff != "" {
-		t.Error(diff)
+		t.Errorf("Stats differ (-want +got):\n%s", diff)
 	}
 	recent := slices.Values([]string{one.ID, "another"})
 	if diff := cmp.Diff(session.Stats{Sessions: 3, Requests: 2, Streams: 2}, live.Stats(recent)); diff != "" {
-		t.Error(diff)
+		t.Errorf("Stats with recent sessions differ (-want +got):\n%s", diff)
 	}
 
 	for _, release := range releases {
@@ -198,7 +198,7 @@ func TestStatsCountWhatIsOpen(t *testing.T) {
 		release() // a second release must be harmless
 	}
 	if diff := cmp.Diff(session.Stats{}, live.Stats(nil)); diff != "" {
-		t.Error(diff)
+		t.Errorf("Stats after the release differ (-want +got):\n%s", diff)
 	}
 }
 
@@ -233,14 +233,16 @@ func TestTimeEndsWhatViewsDoNot(t *testing.T) {
 
 		<-office.Done()
 		if after := time.Since(began); !errors.Is(context.Cause(office), errDenied) || after > 31*time.Minute {
-			t.Errorf("a condition on time: %v after %s", context.Cause(office), after)
+			t.Errorf("request with a time condition: canceled with %v after %s, want errDenied within 31m",
+				context.Cause(office), after)
 		}
 
 		<-open.Done()
 		end := time.Hour + keyring.Skew
 		if after := time.Since(began); !errors.Is(context.Cause(open), session.ErrExpired) ||
 			after < end-time.Second || after > end+2*time.Second {
-			t.Errorf("a stream past exp: %v after %s", context.Cause(open), after)
+			t.Errorf("stream with an expiring token: canceled with %v after %s, want ErrExpired after about %s",
+				context.Cause(open), after, end)
 		}
 
 		cancel()
@@ -268,7 +270,7 @@ func TestNothingSlipsThrough(t *testing.T) {
 					wg.Go(func() {
 						<-ctx.Done()
 						if !errors.Is(context.Cause(ctx), session.ErrRevoked) {
-							t.Errorf("cause %v", context.Cause(ctx))
+							t.Errorf("cancellation cause = %v, want ErrRevoked", context.Cause(ctx))
 						}
 						release()
 						open.Add(-1)
@@ -280,7 +282,7 @@ func TestNothingSlipsThrough(t *testing.T) {
 		wg.Go(func() { live.Recheck(bad) })
 		wg.Wait() // hangs if a request misses the revocation
 		if n := open.Load(); n != 0 {
-			t.Fatalf("%d still open", n)
+			t.Fatalf("requests still open = %d, want 0", n)
 		}
 	}
 }
@@ -317,7 +319,7 @@ func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
 
 		<-open.Done()
 		if cause := context.Cause(open); !errors.Is(cause, session.ErrNodeEnded) {
-			t.Errorf("it has ended with %v", cause)
+			t.Errorf("cancellation cause = %v, want ErrNodeEnded", cause)
 		}
 	})
 }
@@ -364,10 +366,10 @@ func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 		<-open.Done()
 		if after := time.Since(signedIn); !errors.Is(context.Cause(open), session.ErrExpired) ||
 			after < 12*time.Hour || after > 12*time.Hour+2*keyring.Skew {
-			t.Errorf("%v after %s", context.Cause(open), after)
+			t.Errorf("the stream was canceled with %v after %s, want ErrExpired after about 12h", context.Cause(open), after)
 		}
 		if n := decided.Load(); n < 20 {
-			t.Errorf("decided %d times", n)
+			t.Errorf("the stream was re-evaluated %d times, want at least 20", n)
 		}
 
 		cancel()
@@ -407,7 +409,7 @@ func TestARequestOfTheLastMomentWaitsForItsRenewal(t *testing.T) {
 
 			time.Sleep(4*time.Second + time.Millisecond)
 			if cause := context.Cause(open); (cause == nil) != c.lasts {
-				t.Errorf("%s: %v", name, cause)
+				t.Errorf("%s: cancellation cause = %v, want the request to continue: %v", name, cause, c.lasts)
 			}
 		})
 	}

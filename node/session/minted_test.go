@@ -35,7 +35,7 @@ func TestLiveSessionsAreCountedByWhoMintedThem(t *testing.T) {
 	want := func(when string, want map[string]int) {
 		t.Helper()
 		if diff := cmp.Diff(want, live.Minted(m.view, v.Sessions(5*time.Minute))); diff != "" {
-			t.Errorf("%s: %s", when, diff)
+			t.Errorf("%s: sessions by minting node differ (-want +got):\n%s", when, diff)
 		}
 	}
 
@@ -83,7 +83,7 @@ func BenchmarkMinted10000(b *testing.B) {
 	defer cpu(b)()
 	for b.Loop() {
 		if got := live.Minted(m.view, v.Sessions(5*time.Minute)); got["eu"] < 9000 {
-			b.Fatalf("%+v", got)
+			b.Fatalf("Minted = %+v, want at least 9000 sessions of eu", got)
 		}
 	}
 }

@@ -37,7 +37,7 @@ func TestTokenIsWhatTheProtocolSays(t *testing.T) {
 	krev := m.records.SigningKeys[m.kid("eu")].Revision.String()
 	if h.KeyID != m.kid("eu") || h.ExtraHeaders["typ"] != "iapmesh-session+jwt" ||
 		h.ExtraHeaders["krev"] != krev {
-		t.Errorf("header %+v, want krev %s", h, krev)
+		t.Errorf("token header = %+v, want eu's kid, typ iapmesh-session+jwt and krev %s", h, krev)
 	}
 
 	got := string(parsed.UnsafePayloadWithoutVerification())
@@ -45,7 +45,7 @@ func TestTokenIsWhatTheProtocolSays(t *testing.T) {
 		`{"iss":"https://mesh.example.com","aud":"session","iat":%d,"exp":%d,"sub":"okta/00u1","groups":[],"sid":"s1","rev":"1.3","signed_in":%[1]d,"checked":%[1]d}`,
 		m.now.Unix(), m.now.Add(time.Hour).Unix())
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("token claims differ (-want +got):\n%s", diff)
 	}
 }
 
@@ -87,7 +87,7 @@ func TestMintRefuses(t *testing.T) {
 			tc.change(m, &g)
 			_, _, err := m.minter("eu").Mint(m.view, g)
 			if !fault.Is(err, tc.kind) || (tc.is != nil && !errors.Is(err, tc.is)) {
-				t.Errorf("%v (%v)", err, fault.KindOf(err))
+				t.Errorf("Mint: got error %v (kind %v), want kind %v and sentinel %v", err, fault.KindOf(err), tc.kind, tc.is)
 			}
 		})
 	}
@@ -99,7 +99,7 @@ func TestTokenLifeIsTheSettings(t *testing.T) {
 	m.apply(settingsYAML + "session: {token: 10m}\n" + strings.TrimPrefix(routesYAML, "\n"))
 	_, s := m.signIn("eu")
 	if life := s.Expires.Sub(s.IssuedAt); life != 10*time.Minute {
-		t.Errorf("%s", life)
+		t.Errorf("token lifetime = %s, want 10m", life)
 	}
 }
 
@@ -115,7 +115,7 @@ func TestTheLargestTokenFits(t *testing.T) {
 
 	if s, err := m.verifier().Verify(m.view, m.route("billing"), token); err != nil ||
 		len(s.Identity.Groups) != 200 {
-		t.Errorf("%d bytes: %v", len(token), err)
+		t.Errorf("Verify of a token of %d bytes: error %v; want a session with 200 groups", len(token), err)
 	}
 }
 

@@ -29,13 +29,13 @@ identity_providers: [okta]
 
 		v := m.verifier()
 		if _, err := v.Identify(m.view, token); (err == nil) != own {
-			t.Errorf("host %q, for the pages of the mesh: %v", host, err)
+			t.Errorf("token for host %q: Identify returned error %v, want accepted: %v", host, err, own)
 		}
 		if _, err := v.Verify(m.view, m.route("billing"), token); (err == nil) != own {
-			t.Errorf("host %q, for its own route: %v", host, err)
+			t.Errorf("token for host %q: Verify on the proxy's own route returned error %v, want accepted: %v", host, err, own)
 		}
 		if _, err := v.Verify(m.view, m.route("payroll"), token); err == nil {
-			t.Errorf("host %q: it opens another route", host)
+			t.Errorf("token for host %q: Verify on another route succeeded, want an error", host)
 		}
 	}
 }

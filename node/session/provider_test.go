@@ -50,20 +50,20 @@ func TestARouteTakesSessionsOfItsProvidersAlone(t *testing.T) {
 			cause := context.Cause(ctx)
 			if tc.taken {
 				if err != nil || cause != nil {
-					t.Errorf("verify: %v; open: %v", err, cause)
+					t.Errorf("Verify error %v, cancellation cause of the open request %v; want neither", err, cause)
 				}
 				return
 			}
 
 			var other *session.ProviderError
 			if !errors.As(err, &other) || other.Session.ID != s.ID || !fault.Is(err, fault.Denied) {
-				t.Errorf("verify: %v", err)
+				t.Errorf("Verify: got error %v, want a ProviderError of kind Denied with the session", err)
 			}
 			if !errors.As(cause, &other) || !fault.Is(cause, fault.Denied) {
-				t.Errorf("open: %v", cause)
+				t.Errorf("cancellation cause of the open request = %v, want a ProviderError of kind Denied", cause)
 			}
 			if _, err := verifier.Identify(m.view, token); err != nil {
-				t.Errorf("identify: %v", err)
+				t.Errorf("Identify: got error %v, want none", err)
 			}
 		})
 	}

@@ -34,10 +34,10 @@ func TestARestorationFencesSessions(t *testing.T) {
 		t.Helper()
 		for _, v := range []*session.Verifier{verifier, m.verifier()} {
 			if _, err := v.Verify(m.view, m.route("payroll"), token); !errors.Is(err, session.ErrRevoked) {
-				t.Errorf("%s: a session of before: %v", when, err)
+				t.Errorf("%s: Verify of a session from before the restore: got error %v, want ErrRevoked", when, err)
 			}
 			if _, err := v.Identify(m.view, token); !errors.Is(err, session.ErrRevoked) {
-				t.Errorf("%s: a session of before on our own pages: %v", when, err)
+				t.Errorf("%s: Identify of a session from before the restore: got error %v, want ErrRevoked", when, err)
 			}
 		}
 	}
@@ -45,7 +45,7 @@ func TestARestorationFencesSessions(t *testing.T) {
 	restore(keyring.RestorationRunning)
 	live.Recheck(m.view)
 	if !errors.Is(context.Cause(open), session.ErrRevoked) {
-		t.Errorf("an open stream ends with %v", context.Cause(open))
+		t.Errorf("cancellation cause of the open stream = %v, want ErrRevoked", context.Cause(open))
 	}
 	refused("restoring")
 
@@ -53,14 +53,14 @@ func TestARestorationFencesSessions(t *testing.T) {
 	refused("awaiting")
 	if _, _, err := m.minter("eu").Mint(m.view, session.Grant{Identity: ana()}); !errors.Is(err,
 		session.ErrClosed) || !fault.Is(err, fault.Unavailable) {
-		t.Errorf("minted while an operator is awaited: %v", err)
+		t.Errorf("Mint while the restore awaits confirmation: got error %v, want ErrClosed of kind Unavailable", err)
 	}
 
 	restore(keyring.RestorationConfirmed)
 	refused("confirmed")
 	if _, _, err := m.minter("eu").Mint(m.view,
 		session.Grant{Identity: ana(), Minted: before.Minted}); !errors.Is(err, session.ErrRevoked) {
-		t.Errorf("a sign-in of before becomes a session: %v", err)
+		t.Errorf("Mint for a sign-in from before the restore: got error %v, want ErrRevoked", err)
 	}
 
 	m.at.Epoch++
@@ -70,7 +70,7 @@ func TestARestorationFencesSessions(t *testing.T) {
 	})
 	fresh, _ := m.signIn("eu")
 	if _, err := m.verifier().Verify(m.view, m.route("payroll"), fresh); err != nil {
-		t.Errorf("a session of after: %v", err)
+		t.Errorf("Verify of a session from after the restore: got error %v, want none", err)
 	}
 	refused("in the new epoch")
 }

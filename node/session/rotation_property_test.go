@@ -67,7 +67,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 			"sign in": func(rt *rapid.T) {
 				token, s, err := m.minter("eu").Mint(views["eu"], session.Grant{Identity: ana()})
 				if err != nil {
-					rt.Fatalf("eu cannot mint: %v", err)
+					rt.Fatalf("Mint on eu: %v", err)
 				}
 				tokens = append(tokens, minted{token, s.Expires})
 			},
@@ -117,7 +117,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 					}
 					for _, n := range nodes {
 						if _, err := verifiers[n].Verify(views[n], views[n].Config.Route("billing"), token.token); err != nil {
-							rt.Fatalf("token %d, until %s, at %s on %s: %v", i, token.expires, m.now, n, err)
+							rt.Fatalf("token %d (valid until %s) was refused at %s on node %s: %v", i, token.expires, m.now, n, err)
 						}
 					}
 				}

@@ -38,7 +38,7 @@ func TestScheduledRotationsSpreadOutAndAreNeverLate(t *testing.T) {
 		t.Errorf("successors were announced after %v to %v, want 90 to 99 %% of %v", first, last, interval)
 	}
 	if last-first < 15*time.Minute {
-		t.Errorf("all proxies rotated within %v", last-first)
+		t.Errorf("all proxies rotated within %v, want them spread over at least 15m", last-first)
 	}
 }
 
@@ -92,7 +92,7 @@ func TestNodeWithManyValidKeysDoesNotRotateEarly(t *testing.T) {
 		}
 
 		if got := r.untilAnnouncement(); got != resource.DefaultKeyRotation {
-			t.Errorf("the successor was announced after %v, want the whole interval", got)
+			t.Errorf("the successor was announced after %v, want the full rotation interval", got)
 		}
 	})
 }

@@ -43,7 +43,7 @@ func (m *mesh) source(first *state.View) (*state.Source, func(*state.View)) {
 	go func() {
 		defer close(done)
 		if err := s.Run(ctx); err != nil {
-			m.t.Errorf("source: %v", err)
+			m.t.Errorf("Source.Run: %v", err)
 		}
 	}()
 	m.t.Cleanup(func() { cancel(); <-done })
@@ -51,7 +51,7 @@ func (m *mesh) source(first *state.View) (*state.Source, func(*state.View)) {
 	commit := func(v *state.View) {
 		f <- store.Change{Revision: v.Revision, Reset: true, Entries: m.entries(v)}
 		if _, err := s.WaitRevision(ctx, v.Revision); err != nil {
-			m.t.Errorf("source: %v", err)
+			m.t.Errorf("Source.WaitRevision: %v", err)
 		}
 	}
 	commit(first)

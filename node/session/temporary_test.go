@@ -43,7 +43,8 @@ func TestAnEntryEndsWithinASecondOfItsMembership(t *testing.T) {
 		began := time.Now()
 		<-ctx.Done()
 		if late := time.Since(began) - lasts; late < 0 || late > time.Second/2 {
-			t.Errorf("it ended %s after the membership: %v", late, context.Cause(ctx))
+			t.Errorf("the request was canceled %s after the membership ended (cause %v), want within 500ms",
+				late, context.Cause(ctx))
 		}
 	})
 }

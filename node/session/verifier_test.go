@@ -33,7 +33,7 @@ func TestASessionMeansTheSameOnEveryNode(t *testing.T) {
 
 	if diff := cmp.Diff(minted, verified, cmpopts.IgnoreUnexported(session.Session{}),
 		cmpopts.EquateApproxTime(0)); diff != "" {
-		t.Errorf("minted and verified differ:\n%s", diff)
+		t.Errorf("sessions differ (-minted +verified):\n%s", diff)
 	}
 
 	want := &session.Session{
@@ -42,7 +42,7 @@ func TestASessionMeansTheSameOnEveryNode(t *testing.T) {
 	}
 	if diff := cmp.Diff(want, verified, cmpopts.IgnoreUnexported(session.Session{}),
 		cmpopts.EquateApproxTime(0)); diff != "" {
-		t.Errorf("verified:\n%s", diff)
+		t.Errorf("verified session differs (-want +got):\n%s", diff)
 	}
 }
 
@@ -126,16 +126,16 @@ func TestPermissionIsLookedUpInTheView(t *testing.T) {
 				for range 2 { // the second result is memoized for this view
 					_, err := v.Verify(m.view, m.route("billing"), token)
 					if !errors.Is(err, tc.want) {
-						t.Errorf("%s: %v, want %v", how, err, tc.want)
+						t.Errorf("Verify (%s): got error %v, want %v", how, err, tc.want)
 					}
 					if tc.want != nil && !fault.Is(err, fault.Unauthenticated) {
-						t.Errorf("%s: kind %v", how, fault.KindOf(err))
+						t.Errorf("Verify (%s): error kind = %v, want Unauthenticated", how, fault.KindOf(err))
 					}
 					if name == "selector narrowed" {
 						continue // the mesh's own pages belong to no route
 					}
 					if _, err := v.Identify(m.view, token); !errors.Is(err, tc.want) {
-						t.Errorf("%s, identify: %v, want %v", how, err, tc.want)
+						t.Errorf("Identify (%s): got error %v, want %v", how, err, tc.want)
 					}
 				}
 			}
@@ -161,15 +161,15 @@ func TestASignInAfterTheRevocationCounts(t *testing.T) {
 
 	v := m.verifier()
 	if _, err := v.Verify(m.view, m.route("billing"), old); !errors.Is(err, session.ErrRevoked) {
-		t.Errorf("minted before: %v", err)
+		t.Errorf("session minted before the revocation: got error %v, want ErrRevoked", err)
 	}
 	if _, err := v.Verify(m.view, m.route("billing"), fresh); err != nil || s.Minted != m.at {
-		t.Errorf("minted at the revocation: %v", err)
+		t.Errorf("session minted at the revocation's revision: got error %v, want it accepted with that revision", err)
 	}
 
 	m.revoke(keyring.RevokeSubject, ana().Subject, true)
 	if _, err := v.Verify(m.view, m.route("billing"), fresh); !errors.Is(err, session.ErrRevoked) {
-		t.Errorf("blocked: %v", err)
+		t.Errorf("session of a blocked user: got error %v, want ErrRevoked", err)
 	}
 }
 
@@ -181,18 +181,18 @@ func TestANodeSpeaksOnlyForItsRoutes(t *testing.T) {
 
 	for range 2 {
 		if _, err := v.Verify(m.view, m.route("billing"), token); err != nil {
-			t.Errorf("its own route: %v", err)
+			t.Errorf("Verify on the minting node's route: got error %v, want none", err)
 		}
 		if _, err := v.Verify(m.view, m.route("payroll"), token); !errors.Is(err, session.ErrInvalid) {
-			t.Errorf("another's route: %v", err)
+			t.Errorf("Verify on another route: got error %v, want ErrInvalid", err)
 		}
 	}
 
 	if _, err := v.Verify(m.view, nil, token); !errors.Is(err, session.ErrInvalid) {
-		t.Errorf("no route: %v", err)
+		t.Errorf("Verify without a route: got error %v, want ErrInvalid", err)
 	}
 	if s, err := v.Identify(m.view, token); err != nil || s.Identity.Subject != ana().Subject {
-		t.Errorf("the mesh's own pages: %v", err)
+		t.Errorf("Identify: got error %v, want ana's session", err)
 	}
 }
 
@@ -210,13 +210,14 @@ func TestLineageFollowsTheRecord(t *testing.T) {
 
 	m.commit(func(*keyring.Contents) {})
 	if same, _ := v.Verify(m.view, m.route("billing"), token); same != before {
-		t.Error("another Session although nothing has changed")
+		t.Error("Verify returned a new Session although nothing changed, want the cached one")
 	}
 
 	m.editNode("eu", func(n *keyring.Node) { n.ProvisioningKey = "another" })
 	after, err := v.Verify(m.view, m.route("billing"), token)
 	if err != nil || after.MintingKey != "another" || before.MintingKey != "key-of-eu" {
-		t.Errorf("%v: before %q, after %q", err, before.MintingKey, after.MintingKey)
+		t.Errorf("Verify error %v; MintingKey of the old session %q and of the new one %q, want \"key-of-eu\" and \"another\"",
+			err, before.MintingKey, after.MintingKey)
 	}
 }
 
@@ -231,10 +232,11 @@ func TestAKeyNewerThanTheViewIsWaitedFor(t *testing.T) {
 		_, err := v.Verify(old, m.route("billing"), token)
 		var unknown *session.UnknownKeyError
 		if !errors.As(err, &unknown) || !unknown.Newer || unknown.KID != m.kid("new") || unknown.Needs != m.at {
-			t.Fatalf("%v: want a newer key at %v", err, m.at)
+			t.Fatalf("Verify with the old view: got error %v, want an UnknownKeyError for a newer key at revision %v",
+				err, m.at)
 		}
 		if !fault.Is(err, fault.Unavailable) || errors.Is(err, session.ErrInvalid) {
-			t.Errorf("kind %v: want unavailable, so that it is never a sign-in", fault.KindOf(err))
+			t.Errorf("error kind = %v, want Unavailable so that the user is not sent to sign in", fault.KindOf(err))
 		}
 
 		source, commit := m.source(old)
@@ -242,13 +244,13 @@ func TestAKeyNewerThanTheViewIsWaitedFor(t *testing.T) {
 		go func() {
 			view, err := v.Await(t.Context(), source, err)
 			if err != nil {
-				t.Errorf("await: %v", err)
+				t.Errorf("Await: %v", err)
 			}
 			arrived <- view
 		}()
 		synctest.Wait()
 		if len(arrived) != 0 {
-			t.Error("it is not waited for")
+			t.Error("Await returned before the new view arrived")
 		}
 
 		commit(m.view)
@@ -257,7 +259,7 @@ func TestAKeyNewerThanTheViewIsWaitedFor(t *testing.T) {
 			t.FailNow()
 		}
 		if _, err := v.Verify(view, m.route("billing"), token); err != nil {
-			t.Errorf("in the view that was waited for: %v", err)
+			t.Errorf("Verify with the awaited view: got error %v, want none", err)
 		}
 	})
 }
@@ -267,7 +269,7 @@ func TestWhatNoViewCanMendIsNotWaitedFor(t *testing.T) {
 	for _, err := range []error{session.ErrExpired, &session.UnknownKeyError{KID: "k"}} {
 		if view, got := session.NewVerifier(session.Config{}).Await(t.Context(), never{}, err); !errors.Is(got,
 			err) || view != nil {
-			t.Errorf("%v became %v", err, got)
+			t.Errorf("Await with error %v returned error %v, want the same error and no view", err, got)
 		}
 	}
 }
@@ -292,7 +294,7 @@ func TestFewWaitAtATime(t *testing.T) {
 		for range 300 {
 			wg.Go(func() {
 				if _, err := v.Await(t.Context(), never{}, asked); !errors.Is(err, asked) {
-					t.Errorf("%v", err)
+					t.Errorf("Await: got error %v, want the original UnknownKeyError", err)
 				}
 				if time.Since(began) == 0 {
 					atOnce.Add(1)
@@ -302,10 +304,10 @@ func TestFewWaitAtATime(t *testing.T) {
 		wg.Wait()
 
 		if n := atOnce.Load(); n != 300-256 {
-			t.Errorf("%d did not wait", n)
+			t.Errorf("calls that returned without waiting = %d, want 44 (300 minus the limit of 256)", n)
 		}
 		if took := time.Since(began); took != 500*time.Millisecond {
-			t.Errorf("the others waited %s", took)
+			t.Errorf("the waiting calls took %s, want 500ms", took)
 		}
 	})
 }
@@ -319,7 +321,7 @@ func TestAnUnknownKeyOfAnOldRevisionIsASignIn(t *testing.T) {
 	_, err := m.verifier().Verify(m.view, m.route("billing"), token)
 	var unknown *session.UnknownKeyError
 	if !errors.As(err, &unknown) || unknown.Newer || !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("%v", err)
+		t.Errorf("Verify: got error %v, want an UnknownKeyError of kind Unauthenticated that is not Newer", err)
 	}
 }
 
@@ -337,7 +339,7 @@ func TestASmallCacheStillVerifies(t *testing.T) {
 	for range 2 {
 		for i, token := range tokens {
 			if _, err := v.Verify(m.view, m.route("billing"), token); err != nil {
-				t.Fatalf("token %d: %v", i, err)
+				t.Fatalf("Verify of token %d: %v", i, err)
 			}
 			m.now = m.now.Add(time.Second)
 		}
@@ -348,11 +350,11 @@ func TestASmallCacheStillVerifies(t *testing.T) {
 		recent++
 	}
 	if recent != 8 {
-		t.Errorf("%d in a cache of 8", recent)
+		t.Errorf("cached sessions = %d, want the cache size of 8", recent)
 	}
 	if n, err := testutil.GatherAndCount(registry, "iapmesh_session_cache_hits_total",
 		"iapmesh_session_cache_misses_total"); n != 2 || err != nil {
-		t.Errorf("%d metrics, %v", n, err)
+		t.Errorf("cache metrics: %d series, error %v; want 2 series", n, err)
 	}
 }
 
@@ -375,7 +377,7 @@ func TestVerifyWhileViewsChange(t *testing.T) {
 					view, want = bad, session.ErrRevoked
 				}
 				if _, err := v.Verify(view, route, token); !errors.Is(err, want) {
-					t.Errorf("%v, want %v", err, want)
+					t.Errorf("Verify: got error %v, want %v", err, want)
 					return
 				}
 			}

@@ -38,7 +38,7 @@ func TestSweepCutsOffSignInThatOutlastsItsRevocation(t *testing.T) {
 		c.mustSweep()
 
 		if c.sessions() != 0 || len(c.cutoffs) != 1 || c.cutoffs[0].Name != signedOut || !c.cutoffs[0].Ended {
-			t.Errorf("%d sessions, cutoffs %+v: want only a cutoff for %s", c.sessions(), c.cutoffs, signedOut)
+			t.Errorf("%d sessions, cutoffs %+v; want no session and only a cutoff for %s", c.sessions(), c.cutoffs, signedOut)
 		}
 	})
 }
@@ -56,7 +56,7 @@ func TestNoReauthenticationIfThePreviousLeaderMayHaveUsedTheToken(t *testing.T) 
 			time.Sleep(untilRecheck)
 			c.wantEnded(in)
 			if got := c.asksToReauthenticate(in.SessionId); got != want {
-				t.Errorf("with an election after %s, reauthentication is %t", electedAfter, got)
+				t.Errorf("election after %s: reauthentication requested = %t, want %t", electedAfter, got, want)
 			}
 		})
 	}

@@ -57,17 +57,17 @@ func TestRevokedDeviceEndsOnlyItsSignIns(t *testing.T) {
 	for view, want := range map[*state.View]int{before: 1, c.view: 0} {
 		users, err := c.present().SignedInOn(t.Context(), view, "laptops/c1")
 		if err != nil || len(users) != want {
-			t.Errorf("signed in on the device: %v, %v, want %d", users, err, want)
+			t.Errorf("SignedInOn = %v, error %v; want %d users", users, err, want)
 		}
 	}
 
 	list, err := c.present().ListSessions(t.Context(), nil)
 	if err != nil || list.Total != 2 {
-		t.Errorf("the sessions are %v, %v, want the two others", list, err)
+		t.Errorf("ListSessions = %v, error %v; want the 2 sessions that are not on the revoked device", list, err)
 	}
 	for _, req := range []*iapmeshv1.ListSessionsRequest{{Name: "laptops/C2"}, {Search: "tops/c"}} {
 		if got := c.listSessions(req).Sessions; len(got) != 1 || got[0].SessionId != "C2" {
-			t.Errorf("%v finds %v", req, got)
+			t.Errorf("ListSessions(%v) = %v, want only session C2", req, got)
 		}
 	}
 }

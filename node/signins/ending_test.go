@@ -106,7 +106,7 @@ func TestSessionIsListedUntilItsTokensExpire(t *testing.T) {
 						time.Sleep(time.Until(end.Add(keyring.Skew)))
 					}
 					if ids := sessionIDs(c.listSessions(nil)); slices.Contains(ids, id) {
-						t.Errorf("the session is still listed (revoked: %v)", revoked)
+						t.Errorf("the session is still listed after it expired or was revoked (revoked: %v)", revoked)
 					}
 				})
 			})

@@ -45,7 +45,8 @@ func TestAProviderEndsTheSessionsOfWhomItNames(t *testing.T) {
 			slices.Sort(c.revoked)
 			slices.Sort(tc.want)
 			if !slices.Equal(c.revoked, tc.want) || err != nil && !fault.Is(err, tc.kind) || (err != nil) != (tc.kind != 0) {
-				t.Errorf("%s: revoked %q, want %q: %v", tc.name, c.revoked, tc.want, err)
+				t.Errorf("%s: EndSessions revoked %q, want %q; got error %v, want kind %v (0 means no error)",
+					tc.name, c.revoked, tc.want, err, tc.kind)
 			}
 		}
 	})
@@ -76,18 +77,19 @@ func TestAProviderCannotSignEverybodyOut(t *testing.T) {
 			}
 
 			if ended := end(); ended != want {
-				t.Errorf("of %d users, the sessions of %d ended; want %d", users, ended, want)
+				t.Errorf("%d users: the provider ended the sessions of %d, want %d", users, ended, want)
 			}
 			if w := c.present().Warnings(); len(w) != 1 || !strings.Contains(w[0].Text, "okta reported so many") {
-				t.Errorf("warnings: %v", w)
+				t.Errorf("warnings = %v, want one with \"okta reported so many\"", w)
 			}
 			if err := c.present().EndSessions(t.Context(), "entra", signins.Who{Subject: "entra/ana"}, "x"); err != nil {
-				t.Errorf("another provider: %v", err)
+				t.Errorf("EndSessions for another provider: got error %v, want none", err)
 			}
 
 			time.Sleep(10 * time.Minute)
 			if ended, w := end(), c.present().Warnings(); ended < min(10, users-want) || users == 30 && len(w) != 0 {
-				t.Errorf("10 minutes later, the sessions of %d more ended; %v", ended, w)
+				t.Errorf("10 minutes later: sessions of %d more users ended, warnings %v; want at least 10, and no warning once all have ended",
+					ended, w)
 			}
 		})
 	}
@@ -101,7 +103,7 @@ func TestAProviderUsesUpItsLimitOnceForEachUser(t *testing.T) {
 			session := fmt.Sprint("s", i)
 			c.signInAt("okta/eve", true, session)
 			if err := c.present().EndSessions(t.Context(), "okta", signins.Who{Session: session}, "x"); err != nil {
-				t.Fatalf("sign-out %d: %v", i, err)
+				t.Fatalf("sign-out %d of the same user: got error %v, want none", i, err)
 			}
 		}
 	})
@@ -126,7 +128,7 @@ func TestANewLeaderReadsOnceWhoIsSignedIn(t *testing.T) {
 		all.Wait()
 
 		if c.reads != 2 { // once for the directory, and once for the sweep
-			t.Errorf("all sign-ins were read %d times", c.reads)
+			t.Errorf("full scans of the sign-ins = %d, want 2", c.reads)
 		}
 	})
 }
@@ -143,7 +145,7 @@ func TestProviderSessionsOfOtherBrowsersAreRecognized(t *testing.T) {
 		for named, want := range map[string]bool{"console": false, "laptop": false, "phone": true, "bob": true} {
 			got, err := c.present().BelongElsewhere(t.Context(), "okta", []string{"unknown", named}, "laptop")
 			if err != nil || got != want {
-				t.Errorf("%s: got %t, %v; want %t", named, got, err, want)
+				t.Errorf("BelongElsewhere for the provider session %s = %t, error %v; want %t", named, got, err, want)
 			}
 		}
 	})

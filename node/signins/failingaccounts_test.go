@@ -77,7 +77,7 @@ func (o *office) renews(subjects ...string) {
 func (o *office) wantWarning(code, text string) {
 	o.t.Helper()
 	if got := o.present().Warnings(); !o.warnsOf(text) || got[0].Code != code || code == "" && got[0].Command != "" {
-		o.t.Fatalf("got %v, want one warning with the code %q and the text %q", got, code, text)
+		o.t.Fatalf("warnings = %v, want one with the code %q and the text %q", got, code, text)
 	}
 }
 
@@ -98,10 +98,10 @@ func TestOneFailingAccountIsNamed(t *testing.T) {
 		o.renews(ana, leaver, bob)
 		o.wantWarning(diag.WarnAccountCheck, "okta/leaver (leaver@example.com): it answers 500")
 		if w := o.present().Warnings()[0]; w.Command != command || !diag.Concerns(w, diag.User, leaver) {
-			t.Errorf("the warning lacks the command or the user: %v", w)
+			t.Errorf("warning = %v, want it to name the user and the revoke command", w)
 		}
 		if !o.log.contains(command) || o.log.contains(outageLogged) {
-			t.Errorf("the log lacks the command, or reports an outage:\n%s", &o.log.text)
+			t.Errorf("want the log to contain the revoke command and no outage; log:\n%s", &o.log.text)
 		}
 
 		time.Sleep(time.Minute) // a single failure may be transient
@@ -153,7 +153,7 @@ func TestFailuresOfSeveralAccountsWarnAboutTheProvider(t *testing.T) {
 			o.renews(leaver, otherLeaver)
 			o.wantWarning("", "okta is not responding to the leader's checks (")
 			if !o.log.contains(outageLogged) {
-				o.t.Error("the outage is not logged")
+				o.t.Error("the log does not report the provider's outage")
 			}
 
 			o.renews(ana)
@@ -192,7 +192,7 @@ func TestErrorsThatAffectAllUsersSuggestNoBlock(t *testing.T) {
 			o.renews(ana)
 			o.wantWarning("", "okta is not responding to the leader's checks of okta/ana")
 			if o.log.contains("--block") {
-				t.Errorf("%v: the log suggests a block", failure)
+				t.Errorf("failure %v: the log suggests --block, want no such suggestion", failure)
 			}
 		})
 	}

@@ -62,7 +62,7 @@ func (c consenting) use(token string) string {
 	c.t.Helper()
 	next, err := c.try(token, rand.Text())
 	if err != nil || next == token {
-		c.t.Errorf("no new refresh token: %v", err)
+		c.t.Errorf("UseGrant: got error %v, want a new refresh token", err)
 	}
 	return next
 }
@@ -70,14 +70,14 @@ func (c consenting) use(token string) string {
 func (c consenting) reuses(what, token string) {
 	c.t.Helper()
 	if _, err := c.try(token, rand.Text()); !errors.Is(err, errReused) {
-		c.t.Errorf("%s: %v, want it to end the grant", what, err)
+		c.t.Errorf("%s: got error %v, want the reuse to end the grant", what, err)
 	}
 }
 
 func (c consenting) refuses(what, token string, want fault.Kind) {
 	c.t.Helper()
 	if _, err := c.try(token, rand.Text()); !fault.Is(err, want) {
-		c.t.Errorf("%s: %v, want %s", what, err, want)
+		c.t.Errorf("%s: got error %v, want kind %s", what, err, want)
 	}
 }
 
@@ -91,7 +91,7 @@ func TestRefreshTokensRotate(t *testing.T) {
 		c.elect(1)
 		time.Sleep(59 * time.Second)
 		if c.use(first) != second {
-			t.Error("two refreshes at once got different tokens")
+			t.Error("repeating a refresh within a minute returned a different token, want the same one")
 		}
 
 		time.Sleep(2 * time.Second)
@@ -123,7 +123,7 @@ func TestGrantsRotateWhileTheProviderIsAsked(t *testing.T) {
 		clients.Wait()
 
 		if c.calls == 0 {
-			t.Error("the provider was not asked")
+			t.Error("calls to the provider = 0, want at least 1")
 		}
 	})
 }
@@ -136,7 +136,7 @@ func TestACodeWorksOnce(t *testing.T) {
 		first, err := c.try(code, "one call")
 		c.elect(1)
 		if again, errAgain := c.try(code, "one call"); err != nil || again != first {
-			t.Errorf("a proxy repeats its call at the next leader: %v, %v", err, errAgain)
+			t.Errorf("repeating the same attempt at a new leader: errors %v and %v, want the same token twice", err, errAgain)
 		}
 
 		c.reuses("the code in another request", code)
@@ -190,11 +190,11 @@ func TestGrantsEndWithTheSignIn(t *testing.T) {
 		token = c.use(token)
 
 		if list, err := c.present().ListSessions(t.Context(), nil); err != nil || list.Total != 1 {
-			t.Errorf("sessions: %v, %v", list, err)
+			t.Errorf("ListSessions = %v, error %v; want 1 session", list, err)
 		}
 
 		if err := c.present().End(t.Context(), c.id); err != nil || c.sessions() != 0 {
-			t.Errorf("after the sign-out: %v, %d records", err, c.sessions())
+			t.Errorf("End: error %v, %d records left; want no error and no records", err, c.sessions())
 		}
 		c.refuses("after the sign-out", token, fault.Unauthenticated)
 	})
@@ -208,7 +208,7 @@ func TestGrantsExpireWithTheSignIn(t *testing.T) {
 		time.Sleep(resource.MaxSession)
 		c.elect(1) // a new leader must sweep before it stores a sign-in
 		if c.signInBy("phone"); c.sessions() != 1 {
-			t.Errorf("%d records, want only the new sign-in", c.sessions())
+			t.Errorf("sign-in records = %d, want only the new sign-in", c.sessions())
 		}
 	})
 }
@@ -231,12 +231,12 @@ func TestASignOutEndsEarlierSignInsOfTheBrowser(t *testing.T) {
 				return failure
 			})
 			if !errors.Is(err, failure) || len(revoked) != 1 || revoked[0] != morning.id {
-				t.Errorf("revoked %v, %v; want %s, %v", revoked, err, morning.id, failure)
+				t.Errorf("EndEarlier revoked %v with error %v, want %s with error %v", revoked, err, morning.id, failure)
 			}
 
 			_, err = morning.present().Renew(t.Context(), morning.id, host, signins.RenewalSecret(morning.key, host))
 			if !errors.Is(err, signins.ErrOver) {
-				t.Errorf("a cookie or a command line of the same browser: %v", err)
+				t.Errorf("Renew of the browser's earlier sign-in: got error %v, want ErrOver", err)
 			}
 			morning.refuses("a grant of the same browser", token, fault.Unauthenticated)
 			phone.use(other)
@@ -257,7 +257,7 @@ func FuzzReadGrant(f *testing.F) {
 	f.Fuzz(func(t *testing.T, token string) {
 		says, err := signins.ReadGrant(token)
 		if err == nil && strings.Contains(says.SessionId, "/") || err != nil && !fault.Is(err, fault.Unauthenticated) {
-			t.Fatalf("%v, %v", says, err)
+			t.Fatalf("ReadGrant = %v, error %v; want a session ID without a slash, or an Unauthenticated error", says, err)
 		}
 	})
 }
@@ -267,7 +267,7 @@ func TestAnOpenCallIsRenewedButNeverForAToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newConsenting(t)
 		if resp, err := c.present().RenewOpen(t.Context(), c.id, host); err != nil || !resp.OpenOnly {
-			t.Errorf("while the sign-in holds: %v, %v", resp, err)
+			t.Errorf("RenewOpen before the sign-out = %v, error %v; want a response with OpenOnly", resp, err)
 		}
 
 		if err := c.present().End(t.Context(), c.id); err != nil {
@@ -275,7 +275,7 @@ func TestAnOpenCallIsRenewedButNeverForAToken(t *testing.T) {
 		}
 		for _, id := range []string{c.id, "", "grants/" + c.id} {
 			if resp, err := c.present().RenewOpen(t.Context(), id, host); resp != nil || !errors.Is(err, signins.ErrOver) {
-				t.Errorf("%q after the sign-out: %v, %v", id, resp, err)
+				t.Errorf("RenewOpen(%q) after the sign-out = %v, error %v; want ErrOver", id, resp, err)
 			}
 		}
 	})
@@ -295,7 +295,7 @@ func TestAConsentEndsWhenTheProviderCannotBeAsked(t *testing.T) {
 		for id, want := range map[string]time.Duration{c.id: time.Duration(times.Max), id: time.Duration(times.Recheck)} {
 			list, err := c.present().ListConsents(t.Context(), &iapmeshv1.ListConsentsRequest{Subject: ana, SessionId: id})
 			if got := time.Until(list.GetSessionEndsAt().AsTime()); err != nil || got != want {
-				t.Errorf("it ends in %s, %v; want %s", got, err, want)
+				t.Errorf("the consent's session ends in %s (error %v), want %s", got, err, want)
 			}
 		}
 	})

@@ -26,7 +26,7 @@ func TestGroupsRecordHasTheGroupFormat(t *testing.T) {
 		}
 
 		if got := signins.IdentityIn(c.recorded[0]).GroupsAmong; got != ".o." {
-			t.Errorf("recorded %q, want only the format", got)
+			t.Errorf("recorded GroupsAmong = %q, want only the format \".o.\"", got)
 		}
 	})
 }

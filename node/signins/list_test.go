@@ -40,7 +40,7 @@ func TestOldestSessionIsFoundBeyondTheFirstPage(t *testing.T) {
 		c.elect(1)
 		first := c.listSessions(&iapmeshv1.ListSessionsRequest{})
 		if len(first.Sessions) != others || first.Total != others+1 {
-			t.Errorf("without a filter: %d of %d sessions", len(first.Sessions), first.Total)
+			t.Errorf("first page without a filter: %d of %d sessions, want 10000 of 10001", len(first.Sessions), first.Total)
 		}
 
 		c.reads = 0
@@ -48,11 +48,12 @@ func TestOldestSessionIsFoundBeyondTheFirstPage(t *testing.T) {
 			{Search: "Ana@"}, {PageToken: first.NextPageToken}, {Skip: others}} {
 			got := c.listSessions(req)
 			if len(got.Sessions) != 1 || got.Sessions[0].SessionId != oldest || got.NextPageToken != "" {
-				t.Errorf("%v: %d sessions, next page %q", req, len(got.Sessions), got.NextPageToken)
+				t.Errorf("ListSessions(%v): %d sessions, next page token %q; want only the oldest session and no token",
+					req, len(got.Sessions), got.NextPageToken)
 			}
 		}
 		if users, err := c.present().RelatedUsers(t.Context(), ana); err != nil || len(users) != 1 || c.reads != 0 {
-			t.Errorf("related users: %v, %v, after %d scans", users, err, c.reads)
+			t.Errorf("RelatedUsers = %v, error %v, after %d full scans; want 1 user and no scan", users, err, c.reads)
 		}
 	})
 }
@@ -84,15 +85,15 @@ func TestSessionPagesSurviveChangesAndElections(t *testing.T) {
 			c.elect((page + 1) % 2)
 		}
 		if !slices.Equal(got, want) || req.PageToken != "" {
-			t.Errorf("got %v and token %q, want %v", got, req.PageToken, want)
+			t.Errorf("sessions from all pages = %v, last page token %q; want %v and no token", got, req.PageToken, want)
 		}
 
 		counts := c.listSessions(&iapmeshv1.ListSessionsRequest{Search: "bob@", CountSince: state.Stamp(time.Now())}).Counts
 		if counts.Sessions != 7 || counts.Users != 2 || counts.NewMatches != 1 {
-			t.Errorf("counts: %v", counts)
+			t.Errorf("counts = %v, want 7 sessions, 2 users and 1 new match", counts)
 		}
 		if n := c.listSessions(&iapmeshv1.ListSessionsRequest{Region: "elsewhere"}).Total; n != 0 {
-			t.Errorf("%d sessions in another region", n)
+			t.Errorf("sessions in another region = %d, want 0", n)
 		}
 	})
 }
@@ -137,11 +138,11 @@ func TestListingAllSessionsTakesLinearWork(t *testing.T) {
 			}
 
 			if len(want) < 100 || !slices.Equal(got, want) {
-				t.Errorf("search %q: got %v, want %v", search, got, want)
+				t.Errorf("search %q: sessions from all pages = %v, want %v (at least 100)", search, got, want)
 			}
 			// Two counts, one pass for the pages, and a little overlap between pages.
 			if checks := c.present().ListChecks() - before; checks < sessions || checks > 4*sessions {
-				t.Errorf("search %q: %d validations for %d sessions", search, checks, sessions)
+				t.Errorf("search %q: %d validations for %d sessions, want 1 to 4 per session", search, checks, sessions)
 			}
 		}
 	})
@@ -159,13 +160,13 @@ func TestLastSessionPageHasTheCurrentTotal(t *testing.T) {
 
 		last := c.listSessions(&iapmeshv1.ListSessionsRequest{PageToken: first.NextPageToken})
 		if !slices.Equal(sessionIDs(last), ids[2:6]) || last.Total != 6 {
-			t.Errorf("the last page: %v", last)
+			t.Errorf("last page = %v, want the third to sixth session and a total of 6", last)
 		}
 
 		counted := c.listSessions(&iapmeshv1.ListSessionsRequest{PageToken: first.NextPageToken, PageSize: 2,
 			CountSince: state.Stamp(time.Now())})
 		if counted.Total != 6 || counted.Counts.Sessions != 6 {
-			t.Errorf("a page with counts: %v", counted)
+			t.Errorf("page with counts = %v, want a total and a count of 6", counted)
 		}
 	})
 }
@@ -181,7 +182,7 @@ func TestSessionPageTokensAreCompatibleWithRelease06(t *testing.T) {
 
 		second := c.listSessions(&iapmeshv1.ListSessionsRequest{PageSize: 2, PageToken: fmt.Sprint(at, ".", ids[1])})
 		if !slices.Equal(sessionIDs(second), ids[2:4]) || second.Total != 7 {
-			t.Errorf("after a token of 0.6: %v", second)
+			t.Errorf("page after a token of release 0.6 = %v, want the third and fourth session and a total of 7", second)
 		}
 
 		// 0.6 continues after the ID that follows the first dot. The next possible ID appends a dash.
@@ -214,7 +215,7 @@ func TestScanSessionsYieldsValidSessionsNewestFirst(t *testing.T) {
 			got = append(got, e.ID)
 		}
 		if want := []string{newer, older}; !slices.Equal(got, want) {
-			t.Errorf("got %v, want %v", got, want)
+			t.Errorf("ScanSessions = %v, want %v", got, want)
 		}
 	})
 }
@@ -228,11 +229,11 @@ func TestConsentsAreFilteredAndPaged(t *testing.T) {
 	first := c.listSessions(&iapmeshv1.ListSessionsRequest{Consents: true, PageSize: 1})
 	rest := c.listSessions(&iapmeshv1.ListSessionsRequest{Consents: true, PageToken: first.NextPageToken})
 	if len(first.Consents) != 1 || len(rest.Consents) != 1 || first.Consents[0].Id == rest.Consents[0].Id {
-		t.Fatalf("pages: %v, %v", first, rest)
+		t.Fatalf("consent pages = %v and %v, want one distinct consent on each", first, rest)
 	}
 	for name, want := range map[string]int{ana: 2, "okta/bob": 0, rest.Consents[0].Id: 1} {
 		if got := c.listSessions(&iapmeshv1.ListSessionsRequest{Consents: true, Name: name}); len(got.Consents) != want {
-			t.Errorf("%s: %v", name, got)
+			t.Errorf("consents for the name %s = %v, want %d", name, got, want)
 		}
 	}
 }
@@ -247,10 +248,10 @@ func TestDamagedRecordIsAnErrorNotAnEmptyList(t *testing.T) {
 	c.elect(1)
 
 	if list, err := c.present().ListSessions(t.Context(), &iapmeshv1.ListSessionsRequest{Name: ana}); err == nil {
-		t.Errorf("sessions: %v", list)
+		t.Errorf("ListSessions with damaged records = %v, want an error", list)
 	}
 	if users, err := c.present().KnownUsers(t.Context()); err == nil {
-		t.Errorf("users: %v", users)
+		t.Errorf("KnownUsers with damaged records = %v, want an error", users)
 	}
 }
 
@@ -263,7 +264,7 @@ func FuzzSessionPageToken(f *testing.F) {
 	f.Fuzz(func(t *testing.T, token string) {
 		resp, err := c.present().ListSessions(t.Context(), &iapmeshv1.ListSessionsRequest{PageToken: token})
 		if !fault.Is(err, fault.Invalid) && resp.GetTotal() != 1 {
-			t.Errorf("%v, %v", resp, err)
+			t.Errorf("ListSessions = %v, error %v; want an Invalid error or a total of 1", resp, err)
 		}
 	})
 }

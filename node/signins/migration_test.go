@@ -17,7 +17,7 @@ func TestNothingChangesAfterAnExport(t *testing.T) {
 		c.takes = time.Second
 		id, secret := c.signIn(ana, true)
 		if _, err := c.present().Export(t.Context()); !fault.Is(err, fault.Conflict) {
-			t.Errorf("while the mesh does not move: %v", err)
+			t.Errorf("Export without a store migration: got error %v, want Conflict", err)
 		}
 
 		time.Sleep(40 * time.Minute)
@@ -31,10 +31,11 @@ func TestNothingChangesAfterAnExport(t *testing.T) {
 
 		time.Sleep(40 * time.Minute)
 		if got, err := c.present().Renew(t.Context(), id, host, secret); err != nil || !got.Unchecked || c.calls != 1 {
-			t.Errorf("a renewal: %v, %v; %d calls of the provider", got, err, c.calls)
+			t.Errorf("Renew after the export = %v, error %v, %d calls to the provider; want an unchecked renewal and still 1 call",
+				got, err, c.calls)
 		}
 		if err := c.present().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{}); !fault.Is(err, fault.Unavailable) {
-			t.Errorf("a new sign-in must wait for the other engine: %v", err)
+			t.Errorf("Keep after the export: got error %v, want Unavailable until the other engine takes over", err)
 		}
 
 		same := 0
@@ -44,7 +45,7 @@ func TestNothingChangesAfterAnExport(t *testing.T) {
 			}
 		}
 		if same != 2 || len(c.records) != 2 {
-			t.Errorf("%d of %d records were exported as they are now", same, len(c.records))
+			t.Errorf("%d of %d stored records equal their exported value, want 2 of 2", same, len(c.records))
 		}
 	})
 }

@@ -50,7 +50,7 @@ func TestAMisspeltGroupIsAWarning(t *testing.T) {
 				}
 
 				if strings.Contains(said, `route billing admits no known user`) != warns {
-					t.Errorf("warnings: %q", said)
+					t.Errorf("warnings = %q, want the warning about route billing: %v", said, warns)
 				}
 			})
 		})

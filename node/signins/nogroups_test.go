@@ -89,7 +89,7 @@ func TestSignInsWithoutGroupsAreAWarning(t *testing.T) {
 
 				got := c.present().Warnings()
 				if warns != (len(got) == 1) || warns && !strings.Contains(got[0].Text, warning) {
-					t.Errorf("%v", got)
+					t.Errorf("warnings = %v, want the warning about missing groups: %v", got, warns)
 				}
 			})
 		})
@@ -106,7 +106,7 @@ func TestNoGroupsWarningNamesTheCauseAfterAnElection(t *testing.T) {
 			c.applyClaim("groups", "{groups: [okta/finance]}")
 			for _, subject := range []string{"okta/a", "okta/b"} {
 				if got := c.present().Warnings(); len(got) > 0 {
-					t.Errorf("before %s signs in: %v", subject, got)
+					t.Errorf("warnings before %s signs in = %v, want none", subject, got)
 				}
 				c.keepIdentity(identity.Identity{Subject: subject, GroupsUnknown: true, GroupsCause: cause})
 			}
@@ -116,7 +116,7 @@ func TestNoGroupsWarningNamesTheCauseAfterAnElection(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got := c.present().Warnings(); len(got) != 1 || !strings.Contains(got[0].Text, want) {
-				t.Errorf("got %v, want %q", got, want)
+				t.Errorf("warnings = %v, want one with %q", got, want)
 			}
 		})
 	}

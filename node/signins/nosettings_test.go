@@ -21,22 +21,22 @@ func TestMeshWithoutSettingsHasNoSessions(t *testing.T) {
 	for _, consents := range []bool{false, true} {
 		got, err := s.ListSessions(ctx, &iapmeshv1.ListSessionsRequest{Consents: consents})
 		if err != nil || got.Total != 0 {
-			t.Errorf("ListSessions: %v, %v", got, err)
+			t.Errorf("ListSessions = %v, error %v; want no sessions", got, err)
 		}
 	}
 	if got, err := s.ListConsents(ctx, &iapmeshv1.ListConsentsRequest{Subject: ana}); err != nil || len(got.Consents) > 0 {
-		t.Errorf("ListConsents: %v, %v", got, err)
+		t.Errorf("ListConsents = %v, error %v; want no consents", got, err)
 	}
 	if got, err := s.Identities(ctx); err != nil || len(got[ana]) != 1 {
-		t.Errorf("Identities: %v, %v, want only the last sign-in", got, err)
+		t.Errorf("Identities = %v, error %v; want only the last sign-in", got, err)
 	}
 	if got, err := s.Renew(ctx, id, host, secret); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("Renew: %v, %v", got, err)
+		t.Errorf("Renew = %v, error %v; want Unavailable", got, err)
 	}
 
 	c.view.Config.Settings = settings
 	if _, err := s.Renew(ctx, id, host, secret); err != nil {
-		t.Errorf("after the Settings are restored: %v", err)
+		t.Errorf("Renew after the Settings were restored: got error %v, want none", err)
 	}
 }
 
@@ -78,7 +78,7 @@ func TestNodeWithoutViewIsUnavailable(t *testing.T) {
 
 	for method, err := range errs {
 		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), "no view of the mesh") {
-			t.Errorf("%s: %v", method, err)
+			t.Errorf("%s: got error %v, want Unavailable with \"no view of the mesh\"", method, err)
 		}
 	}
 }

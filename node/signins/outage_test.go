@@ -42,23 +42,25 @@ func TestOnlySilencePausesTheChecksOfOthers(t *testing.T) {
 				for range 2 {
 					for id, secret := range secrets {
 						if got, err := c.present().Renew(t.Context(), id, host, secret); err != nil || !got.Unchecked {
-							t.Fatalf("%v, %v", got, err)
+							t.Fatalf("Renew while the provider fails = %v, error %v; want an unchecked renewal", got, err)
 						}
 					}
 				}
 				if c.calls != tc.users || len(c.present().Warnings()) != 1 {
-					t.Errorf("%d calls, warnings %v", c.calls, c.present().Warnings())
+					t.Errorf("%d calls to the provider, warnings %v; want %d calls and one warning",
+						c.calls, c.present().Warnings(), tc.users)
 				}
 
 				c.failing = fault.New(fault.Unauthenticated, "invalid_grant")
 				_, err := c.present().Renew(t.Context(), disabled, host, secret)
 				if errors.Is(err, signins.ErrOver) == tc.paused {
-					t.Errorf("the disabled user: %v", err)
+					t.Errorf("Renew of the disabled user: got error %v, want ErrOver unless checks are paused (paused: %v)",
+						err, tc.paused)
 				}
 
 				time.Sleep(time.Minute)
 				if left := c.present().Warnings(); len(left) > 0 {
-					t.Errorf("a minute after the last failure: %v", left)
+					t.Errorf("warnings a minute after the last failure = %v, want none", left)
 				}
 			})
 		})
@@ -79,15 +81,15 @@ func TestGroupsThatCannotBeFetchedLastUntilTheRecheck(t *testing.T) {
 		first, _ := renew(40 * time.Minute)
 		c.interrupted = true
 		if got, err := renew(40 * time.Minute); err != nil || !proto.Equal(got, first) {
-			t.Errorf("within session.recheck: %v, %v, want %v", got, err, first)
+			t.Errorf("Renew within session.recheck = %v, error %v; want the previous response %v", got, err, first)
 		}
 		if got, err := renew(30 * time.Minute); !errors.Is(err, signins.ErrAskBrowser) || got != nil {
-			t.Errorf("after it: %v, %v", got, err)
+			t.Errorf("Renew after session.recheck = %v, error %v; want ErrAskBrowser", got, err)
 		}
 
 		c.interrupted = false
 		if got, err := renew(time.Minute); err != nil || !slices.Equal(got.Identity.Groups, c.groups) {
-			t.Errorf("when they can be fetched again: %v, %v", got, err)
+			t.Errorf("Renew once the groups can be fetched again = %v, error %v; want the current groups", got, err)
 		}
 	})
 }

@@ -67,7 +67,7 @@ func TestOverdueSignInIsUncheckedOnlyIfProviderFails(t *testing.T) {
 					tc.change(c)
 
 					if got := c.outcomeOf(user, 5*time.Second); got != tc.want {
-						t.Errorf("%v after the election: %s, want %s", led, got, tc.want)
+						t.Errorf("renewal %v after the election = %s, want %s", led, got, tc.want)
 					}
 					time.Sleep(time.Minute)
 				})
@@ -87,11 +87,11 @@ func TestShortDeadlineDoesNotSkipOverdueCheck(t *testing.T) {
 
 		for _, want := range []string{"try again", "ended"} {
 			if got := c.outcomeOf(user, 250*time.Millisecond); got != want {
-				t.Errorf("%s, want %s", got, want)
+				t.Errorf("renewal with a short deadline = %s, want %s", got, want)
 			}
 		}
 		if c.warnsOf("is slow") {
-			t.Error("the provider is blamed for the proxy's deadline")
+			t.Error("a warning says that the provider is slow, but only the proxy's deadline was short")
 		}
 	})
 }
@@ -108,7 +108,7 @@ func TestNewLeaderDoesNotRepeatRunningOverdueCheck(t *testing.T) {
 
 		for _, want := range []string{"try again", "checked"} {
 			if got := c.outcomeOf(user, 5*time.Second); got != want {
-				t.Errorf("%s, want %s", got, want)
+				t.Errorf("renewal at the new leader = %s, want %s", got, want)
 			}
 			time.Sleep(c.takes)
 		}

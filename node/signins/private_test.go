@@ -38,17 +38,17 @@ func TestARevokedPrivateNodeStopsOnlyEarlierSignInsOnItsHosts(t *testing.T) {
 		c.view.Keyring.Nodes[plant.ID] = plant
 		c.view.Keyring = keyring.NewSnapshot(c.view.Revision, c.view.Keyring.Contents)
 		if err := renew(id, secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("on its host: %v", err)
+			t.Errorf("Renew on a host of the revoked proxy: got error %v, want ErrOver", err)
 		}
 
 		time.Sleep(2 * keyring.Skew)
 		if err := renew(c.signIn(ana, true)); err != nil {
-			t.Errorf("a later sign-in: %v", err)
+			t.Errorf("Renew of a sign-in from after the revocation: got error %v, want none", err)
 		}
 
 		plant.RouteSelector = "another"
 		if err := renew(id, secret); err != nil {
-			t.Errorf("on another host: %v", err)
+			t.Errorf("Renew on a host that the revoked proxy did not serve: got error %v, want none", err)
 		}
 	})
 }

@@ -63,7 +63,7 @@ func (c *cluster) wantCalls(want int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.calls != want || c.reused != 0 {
-		c.t.Errorf("%d calls, %d with a used token; want %d and 0", c.calls, c.reused, want)
+		c.t.Errorf("%d calls to the provider, %d with a used refresh token; want %d and 0", c.calls, c.reused, want)
 	}
 }
 
@@ -83,13 +83,14 @@ func TestSlowProviderEndsNoSession(t *testing.T) {
 
 			for round := range 2 {
 				if n := c.renewAtRate(users, 250); n > 0 != delayed || c.warnsOf("is slow") != delayed {
-					t.Errorf("%v: %d are unchecked, warnings %v", takes, n, c.present().Warnings())
+					t.Errorf("provider latency %v: %d unchecked renewals, warnings %v; want unchecked renewals and an \"is slow\" warning: %v",
+						takes, n, c.present().Warnings(), delayed)
 				}
 				time.Sleep(40 * time.Minute)
 				c.wantCalls((round + 1) * len(users))
 			}
 			if left := c.present().Warnings(); len(left) > 0 {
-				t.Errorf("warnings remain: %v", left)
+				t.Errorf("warnings after all checks finished = %v, want none", left)
 			}
 		})
 	}
@@ -106,7 +107,7 @@ func TestRenewalIsAnsweredBeforeItsDeadline(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
 		if got, err := c.present().Renew(ctx, id, host, secret); !got.GetUnchecked() {
-			t.Errorf("%v, %v", got, err)
+			t.Errorf("Renew with a slow provider = %v, error %v; want an unchecked renewal", got, err)
 		}
 		time.Sleep(c.takes)
 	})
@@ -131,7 +132,7 @@ func TestRenewalsDoNotPileUpAtSaturatedProvider(t *testing.T) {
 			began := time.Now()
 			c.intercept("a sign-in")
 			if took := time.Since(began); took > 6*time.Second {
-				t.Errorf("a sign-in takes %v", took)
+				t.Errorf("a sign-in waited %v for the provider, want at most 6s", took)
 			}
 		}
 		time.Sleep(time.Minute)
@@ -161,15 +162,17 @@ func TestRateLimitPausesChecksAndOldestResumesFirst(t *testing.T) {
 
 			resumeAt := time.Now().Add(pause)
 			if n := c.renewAtRate(users, 100); n != len(users) || !c.warnsOf("rate limiting") {
-				t.Errorf("%d are unchecked, warnings %v", n, c.present().Warnings())
+				t.Errorf("%d unchecked renewals, warnings %v; want all %d unchecked and a rate limit warning",
+					n, c.present().Warnings(), len(users))
 			}
 			if first := <-asked; first != "okta/oldest0" || !time.Now().Equal(resumeAt) {
-				t.Errorf("%s is checked first, %v after the pause", first, time.Since(resumeAt))
+				t.Errorf("the first check was for %s, %v after the pause ended; want okta/oldest0 without delay",
+					first, time.Since(resumeAt))
 			}
 
 			time.Sleep(time.Second)
 			if len(asked) > 3 {
-				t.Errorf("%d more calls in the first second", len(asked))
+				t.Errorf("further calls in the first second after the pause = %d, want at most 3", len(asked))
 			}
 
 			// A limit that applies to one user does not pause the others again.
@@ -208,12 +211,12 @@ func TestRenewalsLeaveRateLimitToSignIns(t *testing.T) {
 			}
 		}
 		if refused > 2 {
-			t.Errorf("%d of 200 sign-ins are refused", refused)
+			t.Errorf("%d of 200 sign-ins were rate limited for more than 10s, want at most 2", refused)
 		}
 
 		time.Sleep(5 * time.Minute)
 		if n := c.renewAtRate(users, 100); n > 10 {
-			t.Errorf("%d sessions are still unchecked", n)
+			t.Errorf("unchecked sessions at the end = %d, want at most 10", n)
 		}
 		time.Sleep(time.Hour)
 	})
@@ -282,7 +285,8 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 					over = append(over, renewAll()...)
 
 					if len(over) > tc.most || tc.killed && len(over) == 0 {
-						t.Errorf("round %d: %d sign-ins are over, want %d at most", round, len(over), tc.most)
+						t.Errorf("round %d: %d sign-ins ended, want at most %d, and at least 1 if the leader was killed",
+							round, len(over), tc.most)
 					}
 					for _, i := range over {
 						signIn(i)
@@ -290,7 +294,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 				}
 
 				if c.reused > 6*tc.most {
-					t.Errorf("%d refresh tokens were used twice", c.reused)
+					t.Errorf("refresh tokens used twice = %d, want at most %d per round", c.reused, tc.most)
 				}
 			})
 		})
@@ -351,7 +355,7 @@ func TestLateAnswerDoesNotRestoreEndedSignIn(t *testing.T) {
 			time.Sleep(time.Minute)
 
 			if _, err := c.present().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
-				t.Errorf("step down %v: %v", stepDown, err)
+				t.Errorf("Renew of the deleted sign-in (leader stepped down: %v): got error %v, want ErrOver", stepDown, err)
 			}
 		})
 	}
@@ -370,13 +374,13 @@ func TestLostAnswerIsNotBlamedOnAccount(t *testing.T) {
 		}
 
 		if _, err := c.present().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("after the provider has refused the used token: %v", err)
+			t.Errorf("Renew after the provider refused the used token: got error %v, want ErrOver", err)
 		}
 		if all, err := c.present().LastSignIns(t.Context()); err != nil || len(all) != 1 || all[0].ProviderEndedAt != nil {
-			t.Errorf("%v, %v", all, err)
+			t.Errorf("LastSignIns = %v, error %v; want one sign-in without ProviderEndedAt", all, err)
 		}
 		if c.asksToReauthenticate(users[0].id) {
-			t.Error("the browser is asked to reauthenticate")
+			t.Error("a cutoff asks the browser to reauthenticate, want none after a lost response")
 		}
 	})
 }
@@ -395,7 +399,7 @@ func TestShutdownFinishesRunningChecksAndDropsQueuedChecks(t *testing.T) {
 			stop()
 			began := time.Now()
 			if err := c.present().Run(ctx); err != nil || time.Since(began).Round(time.Second) != want {
-				t.Errorf("stopped after %v, want %v: %v", time.Since(began), want, err)
+				t.Errorf("Run stopped after %v, want %v and no error; got error %v", time.Since(began), want, err)
 			}
 			c.wantCalls(32)
 		})

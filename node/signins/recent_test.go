@@ -25,7 +25,7 @@ func TestReportRevokesIdleUser(t *testing.T) {
 		check := func(name string, err error, want ...string) {
 			t.Helper()
 			if err != nil || !slices.Equal(c.revoked, want) {
-				t.Errorf("%s: revoked %v, %v; want %v", name, c.revoked, err, want)
+				t.Errorf("%s: revoked %v with error %v, want %v and no error", name, c.revoked, err, want)
 			}
 			c.revoked = nil
 		}
@@ -45,7 +45,7 @@ func TestReportRevokesIdleUser(t *testing.T) {
 			check("one session", s.EndSessions(ctx, "okta", signins.Who{Session: "s", Subject: ana}, ""))
 			check("another provider", s.EndLateSignIns(ctx, "entra", "ana", "new@example.com"))
 			if c.reads != 0 {
-				t.Errorf("all records were read %d times", c.reads)
+				t.Errorf("full scans of the records = %d, want 0", c.reads)
 			}
 			c.elect(1)
 		}
@@ -77,10 +77,10 @@ func TestBulkDeactivationOfIdleUsersSucceeds(t *testing.T) {
 			}
 		}
 		if len(c.revoked) != 1001 || c.revoked[1000] != "okta/user-1005" {
-			t.Errorf("%d revocations, want 1000 and the editor's", len(c.revoked))
+			t.Errorf("revocations = %d, want 1001: the limit of 1000 plus the zone editor", len(c.revoked))
 		}
 		if err := c.present().EndSessions(t.Context(), "okta", signins.Who{Subject: ana}, ""); err != nil {
-			t.Errorf("a logout after the bulk deactivation: %v", err)
+			t.Errorf("EndSessions after the bulk deactivation: got error %v, want none", err)
 		}
 	})
 }

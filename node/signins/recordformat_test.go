@@ -25,6 +25,6 @@ func TestAReleasedSignInOpens(t *testing.T) {
 	}
 
 	if plain, err := box.Open(nil, nil, raw, nil); err != nil || string(plain) != "a sign-in" {
-		t.Errorf("opened %q: %v", plain, err)
+		t.Errorf("Open = %q, error %v; want \"a sign-in\"", plain, err)
 	}
 }

@@ -67,7 +67,7 @@ func (c dexCluster) wantConfirmed(signIns ...*iapmeshv1.SignIn) {
 	for i, in := range signIns {
 		renewals.Go(func() {
 			if got, err := c.renew(in); err != nil || got.CheckedAt.AsTime().Before(due) {
-				c.t.Errorf("sign-in %d was not confirmed: %v, %v", i, got, err)
+				c.t.Errorf("Renew of sign-in %d = %v, error %v; want a new check with the provider", i, got, err)
 			}
 		})
 	}
@@ -78,7 +78,7 @@ func (c dexCluster) wantEnded(signIns ...*iapmeshv1.SignIn) {
 	c.t.Helper()
 	for i, in := range signIns {
 		if got, err := c.renew(in); !errors.Is(err, signins.ErrOver) {
-			c.t.Errorf("sign-in %d has not ended: %v, %v", i, got, err)
+			c.t.Errorf("Renew of sign-in %d = %v, error %v; want ErrOver", i, got, err)
 		}
 	}
 }
@@ -115,7 +115,7 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 				c.wantConfirmed(all...)
 			}
 			if c.calls != 3*len(all) {
-				c.t.Errorf("%d calls for %d checks", c.calls, 3*len(all))
+				c.t.Errorf("calls to the provider = %d, want %d, one for each check", c.calls, 3*len(all))
 			}
 		},
 		"failed sign-in": func(c dexCluster, laptop *iapmeshv1.SignIn) {
@@ -157,7 +157,8 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 			time.Sleep(time.Hour)
 			c.elect(1)
 			if got, err := c.renew(laptop); !fault.Is(err, fault.Unavailable) || len(c.present().Warnings()) > 0 {
-				c.t.Errorf("before the delivery: %v, %v, warnings %v", got, err, c.present().Warnings())
+				c.t.Errorf("Renew before the new sign-in is delivered = %v, error %v, warnings %v; want Unavailable and no warning",
+					got, err, c.present().Warnings())
 			}
 			c.wantConfirmed(laptop, c.deliver(phone))
 		},
@@ -175,7 +176,7 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 			c.takes = 0
 			c.wantConfirmed(phone, laptop)
 			if c.reused > 0 {
-				c.t.Error("both leaders used the same token")
+				c.t.Error("both leaders used the same refresh token, want each token used once")
 			}
 		},
 		"the proxy has left": func(c dexCluster, laptop *iapmeshv1.SignIn) {
@@ -207,7 +208,8 @@ func TestSharedTokenGrantsNothingElse(t *testing.T) {
 				ends := func(cutoff offline.Cutoff) bool { return cutoff.Ended && cutoff.Name == in.SessionId }
 				refusal := offline.Refusal("okta", in.SessionId, in.SignedInAt.AsTime())
 				if !slices.ContainsFunc(c.cutoffs, ends) || !slices.Contains(c.cutoffs, refusal) {
-					c.t.Errorf("proxies do not learn that %s was refused and has ended: %v", in.SessionId, c.cutoffs)
+					c.t.Errorf("sign-in %s: cutoffs = %v, want both a refusal and an ending so that proxies learn of them",
+						in.SessionId, c.cutoffs)
 				}
 			}
 		},
@@ -234,7 +236,8 @@ func TestSharedTokenGrantsNothingElse(t *testing.T) {
 			got, err := c.renew(laptop)
 			if who := got.GetIdentity(); err != nil || len(slices.Concat(who.Amr, who.Acr)) > 0 ||
 				who.Device != nil || who.AuthTime != nil || !got.SignedInAt.AsTime().Equal(laptop.SignedInAt.AsTime()) {
-				c.t.Errorf("the laptop has %v, %v", got, err)
+				c.t.Errorf("Renew of the laptop = %v, error %v; want its own sign-in time, without the phone's MFA or device",
+					got, err)
 			}
 			time.Sleep(resource.MaxSession - untilRecheck)
 			c.wantEnded(laptop)
@@ -266,13 +269,13 @@ func TestSharedTokenGrantsNothingElse(t *testing.T) {
 
 			phone.RenewalKey = ""
 			if err := c.present().Keep(c.t.Context(), c.proxy, phone); !fault.Is(err, fault.Invalid) {
-				c.t.Errorf("a token without a sign-in: %v", err)
+				c.t.Errorf("Keep of a refresh token without a renewal key: got error %v, want Invalid", err)
 			}
 		},
 		"the token expires": func(c dexCluster, _ *iapmeshv1.SignIn) {
 			time.Sleep(resource.MaxSession)
 			if err := c.present().Sweep(c.t.Context()); err != nil || c.sessions() > 0 {
-				c.t.Errorf("%d records are left: %v", c.sessions(), err)
+				c.t.Errorf("after Sweep: %d records left, error %v; want no records and no error", c.sessions(), err)
 			}
 		},
 	}.run(t)

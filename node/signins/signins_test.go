@@ -285,7 +285,7 @@ func (c *cluster) Revoke(_ context.Context, _ *state.View, subject, token string
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.valid[token] != subject {
-		c.t.Errorf("revoked a token that %s does not have", subject)
+		c.t.Errorf("the leader revoked a refresh token that does not belong to %s", subject)
 	}
 	delete(c.valid, token)
 	return nil
@@ -342,7 +342,7 @@ func TestManyHostsAskTheProviderOnce(t *testing.T) {
 				all.Go(func() {
 					got, err := c.present().Renew(t.Context(), id, host, secret)
 					if err != nil || got.Unchecked || !slices.Equal(got.Identity.Groups, c.groups) {
-						t.Errorf("round %d: %v, %v", round, got, err)
+						t.Errorf("round %d: Renew = %v, error %v; want a checked renewal with the current groups", round, got, err)
 					}
 				})
 			}
@@ -350,7 +350,7 @@ func TestManyHostsAskTheProviderOnce(t *testing.T) {
 		}
 
 		if c.calls != 10 || c.reused != 0 {
-			t.Errorf("%d calls in 10 rounds, %d with a used token", c.calls, c.reused)
+			t.Errorf("%d calls to the provider in 10 rounds, %d with a used refresh token; want 10 and 0", c.calls, c.reused)
 		}
 	})
 }
@@ -379,14 +379,15 @@ func TestOnlyTheProvidersNoEndsASignIn(t *testing.T) {
 				c.failing = tc.answer
 				got, err := c.present().Renew(t.Context(), id, host, secret)
 				if over := fault.Is(err, fault.Unauthenticated); over != tc.over || !over && (err != nil || !got.Unchecked) {
-					t.Fatalf("%v, %v", got, err)
+					t.Fatalf("Renew = %v, error %v; want Unauthenticated: %v, and an unchecked renewal otherwise", got, err, tc.over)
 				}
 
 				c.failing = nil
 				time.Sleep(time.Minute)
 				_, err = c.present().Renew(t.Context(), id, host, secret)
 				if gone := errors.Is(err, signins.ErrOver); gone != fault.Is(tc.answer, fault.Unauthenticated) {
-					t.Errorf("when the provider answers again: %v", err)
+					t.Errorf("Renew after the provider recovered: got error %v, want ErrOver only if the provider had refused the token",
+						err)
 				}
 			})
 		})
@@ -405,13 +406,14 @@ func TestAnAnswerThatCannotBeReadCostsNoSignIn(t *testing.T) {
 		for _, c.unreadable = range []bool{true, true, false} {
 			got, err := c.present().Renew(t.Context(), id, host, secret)
 			if err != nil || got.Unchecked != c.unreadable {
-				t.Errorf("unreadable %v: %v, %v", c.unreadable, got, err)
+				t.Errorf("unreadable response %v: Renew = %v, error %v; want it unchecked only if unreadable",
+					c.unreadable, got, err)
 			}
 			time.Sleep(time.Minute)
 		}
 
 		if c.calls != 3 || c.reused != 0 {
-			t.Errorf("%d calls, %d with a used token", c.calls, c.reused)
+			t.Errorf("%d calls to the provider, %d with a used refresh token; want 3 and 0", c.calls, c.reused)
 		}
 	})
 }
@@ -432,23 +434,23 @@ func TestWhatDoesNotProveASignInRenewsNothing(t *testing.T) {
 			"a session's id too long": {strings.Repeat("x", 1000), secret},
 		} {
 			if _, err := c.present().Renew(t.Context(), tc[0], host, tc[1]); !errors.Is(err, signins.ErrOver) {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("%s: Renew: got error %v, want ErrOver", name, err)
 			}
 		}
 		if _, err := c.present().Renew(t.Context(), id, "payroll.example.com", secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("the cookie of another host: %v", err)
+			t.Errorf("Renew with the cookie of another host: got error %v, want ErrOver", err)
 		}
 
 		if err := c.present().End(t.Context(), id); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("after the sign-out: %v", err)
+			t.Errorf("Renew after the sign-out: got error %v, want ErrOver", err)
 		}
 
 		for key, value := range c.records {
 			if strings.Contains(string(value), "okta/bob") {
-				t.Errorf("record %s names its user in the clear", key)
+				t.Errorf("record %s contains its user's subject in plaintext", key)
 			}
 		}
 	})
@@ -494,7 +496,7 @@ func TestWhoeverEndsASessionEndsItsRefreshToken(t *testing.T) {
 				}
 				synctest.Wait()
 				if len(c.valid) != 1 || c.sessions() != 1 {
-					t.Errorf("%d refresh tokens and %d records are left, want bob's", len(c.valid), c.sessions())
+					t.Errorf("%d refresh tokens and %d records are left, want only bob's one of each", len(c.valid), c.sessions())
 				}
 			})
 		})
@@ -510,7 +512,7 @@ func TestNewLeaderDoesNotEndALongIdleSignIn(t *testing.T) {
 		c.elect(1)
 
 		if got, err := c.present().Renew(t.Context(), id, host, secret); err != nil || got.Unchecked {
-			t.Errorf("just after the election: %v, %v", got, err)
+			t.Errorf("Renew just after the election = %v, error %v; want a checked renewal", got, err)
 		}
 	})
 }
@@ -523,7 +525,7 @@ func TestASignInEnds(t *testing.T) {
 		browserOnly, itsSecret := c.signIn("okta/bob", false)
 		time.Sleep(40 * time.Minute)
 		if _, err := c.present().Renew(t.Context(), browserOnly, host, itsSecret); !errors.Is(err, signins.ErrAskBrowser) {
-			t.Errorf("without a refresh token: %v", err)
+			t.Errorf("Renew without a refresh token: got error %v, want ErrAskBrowser", err)
 		}
 
 		for _, tc := range []struct {
@@ -533,7 +535,7 @@ func TestASignInEnds(t *testing.T) {
 			ofNode, itsSecret := c.signIn(ana, true)
 			c.proxy.State = tc.proxy
 			if _, err := c.present().Renew(t.Context(), ofNode, host, itsSecret); !errors.Is(err, tc.want) {
-				t.Errorf("of a node that is %s: %v", tc.proxy, err)
+				t.Errorf("Renew of a sign-in from a node that is %s: got error %v, want %v", tc.proxy, err, tc.want)
 			}
 			c.proxy.State = keyring.NodeActive
 		}
@@ -546,7 +548,7 @@ func TestASignInEnds(t *testing.T) {
 			Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{
 				keyring.RevokeSubject: {ana: &revoked}}})}
 		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("of a revoked user: %v", err)
+			t.Errorf("Renew for a revoked user: got error %v, want ErrOver", err)
 		}
 
 		c.view = before
@@ -556,17 +558,17 @@ func TestASignInEnds(t *testing.T) {
 			Nodes: map[string]*keyring.Node{"px": {ID: "px", Roles: []keyring.Role{keyring.RoleProxy},
 				State: keyring.NodeRevoked, StateSince: time.Now()}}})}
 		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("after a proxy was revoked, which may have seen the cookie: %v", err)
+			t.Errorf("Renew after the revocation of a proxy that may have seen the cookie: got error %v, want ErrOver", err)
 		}
 
 		c.view = before
 		id, secret = c.signIn(ana, true)
 		time.Sleep(12*time.Hour + time.Minute)
 		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("after 12 hours: %v", err)
+			t.Errorf("Renew after 12 hours: got error %v, want ErrOver", err)
 		}
 		if err := c.present().Sweep(t.Context()); err != nil || c.sessions() != 0 {
-			t.Errorf("%d records are left: %v", c.sessions(), err)
+			t.Errorf("after Sweep: %d records left, error %v; want no records and no error", c.sessions(), err)
 		}
 	})
 }
@@ -586,7 +588,7 @@ func TestANodeCannotChangeAnothersSignIn(t *testing.T) {
 			SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now().Add(time.Second)),
 			Revision: state.RevisionProto(c.view.Revision), NodeId: "proxy-1"}
 		if err := c.present().Keep(t.Context(), thief, forged); !fault.Is(err, fault.Denied) {
-			t.Errorf("changed: %v", err)
+			t.Errorf("Keep of another proxy's sign-in: got error %v, want Denied", err)
 		}
 
 		forged.SessionId = rand.Text()
@@ -595,7 +597,7 @@ func TestANodeCannotChangeAnothersSignIn(t *testing.T) {
 		}
 		got, err := c.present().Renew(t.Context(), forged.SessionId, host, signins.RenewalSecret(key, host))
 		if err != nil || got.NodeId != "proxy-2" {
-			t.Errorf("a sign-in of proxy-2 passes for one of %q: %v", got.GetNodeId(), err)
+			t.Errorf("the sign-in is attributed to node %q (error %v), want its real sender proxy-2", got.GetNodeId(), err)
 		}
 	})
 }

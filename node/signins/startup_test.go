@@ -41,13 +41,13 @@ func TestNewLeaderAllocatesLittlePerUser(t *testing.T) {
 			node++
 			c.elect(node)
 			if found, err := c.present().Users(t.Context(), "okta", "7@example.com"); len(found) != 1 {
-				t.Errorf("found %v, %v", found, err)
+				t.Errorf("Users = %v, error %v; want 1 user", found, err)
 			}
 		}) / users
 
 		t.Logf("%s: %.1f allocations per user", round.name, perUser)
 		if perUser > round.limit {
-			t.Errorf("%s: want at most %.0f", round.name, round.limit)
+			t.Errorf("%s: %.1f allocations per user, want at most %.0f", round.name, perUser, round.limit)
 		}
 	}
 }
@@ -64,7 +64,7 @@ func TestDeactivationWaitsForTheIndex(t *testing.T) {
 
 		err := c.present().EndSessions(t.Context(), "okta", signins.Who{Email: "ana@example.com"}, "left")
 		if err != nil || !slices.Contains(c.revoked, ana) {
-			t.Errorf("revoked %v, %v", c.revoked, err)
+			t.Errorf("EndSessions revoked %v with error %v, want ana revoked", c.revoked, err)
 		}
 	})
 }

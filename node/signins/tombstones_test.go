@@ -75,12 +75,12 @@ func TestLateSignInIsRevoked(t *testing.T) {
 				}
 				list, err := c.present().ListSessions(t.Context(), nil)
 				if err != nil || list.Total != 2 {
-					t.Errorf("sessions: %v, %v; want the other two", list, err)
+					t.Errorf("ListSessions = %v, error %v; want the other two sessions", list, err)
 				}
 
 				time.Sleep(2 * time.Hour)
 				if err := c.present().Sweep(t.Context()); err != nil || c.sessions() != 0 {
-					t.Errorf("%d records have not expired: %v", c.sessions(), err)
+					t.Errorf("after Sweep: %d records left, error %v; want no records and no error", c.sessions(), err)
 				}
 			})
 		})
@@ -97,7 +97,7 @@ func TestAnonymousLogoutsLeaveFewTombstones(t *testing.T) {
 			}
 		}
 		if n := c.sessions(); n != 100 {
-			t.Errorf("%d records, want 100", n)
+			t.Errorf("tombstone records after 300 logouts = %d, want 100", n)
 		}
 	})
 }
@@ -118,7 +118,7 @@ func TestRetriedSignOutRevokesOtherAccounts(t *testing.T) {
 				return result
 			})
 			if !errors.Is(err, result) || !slices.Equal(revoked, []string{second.SessionId}) {
-				t.Errorf("revoked %v, %v; want %s, %v", revoked, err, second.SessionId, result)
+				t.Errorf("EndEarlier revoked %v with error %v, want %s with error %v", revoked, err, second.SessionId, result)
 			}
 		}
 	})
@@ -141,7 +141,8 @@ func TestTombstonesMoveToAnotherEngine(t *testing.T) {
 		to.records[e.Key] = e.Value
 	}
 	if err := from.present().EndLateSignIns(t.Context(), "okta", "bob"); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("a deactivation after the export would be lost, but got %v", err)
+		t.Errorf("EndLateSignIns after the export: got error %v, want Unavailable because the deactivation would be lost",
+			err)
 	}
 
 	to.secret, to.view.Revision.Epoch, to.view.Revision.Index = from.secret, 2, 1

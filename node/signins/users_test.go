@@ -37,11 +37,12 @@ func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 				for _, last := range all {
 					subjects = append(subjects, last.Identity.Subject)
 					if last.RefreshToken != "" || last.RenewalKey != "" || !last.SignedInAt.AsTime().Equal(began) {
-						t.Errorf("%v", last)
+						t.Errorf("last sign-in = %v, want the original sign-in time and no refresh token or renewal key", last)
 					}
 					if want := last.Identity.Subject == ana; want != slices.Equal(last.Identity.Groups, c.groups) &&
 						time.Since(began) > 0 {
-						t.Errorf("groups of %s: %v", last.Identity.Subject, last.Identity.Groups)
+						t.Errorf("groups of %s = %v, want okta/finance only for ana, whose session was renewed",
+							last.Identity.Subject, last.Identity.Groups)
 					}
 				}
 			}
@@ -59,23 +60,23 @@ func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 
 		both := []string{ana, "okta/bob"}
 		if got := known(); !slices.Equal(got, both) {
-			t.Errorf("after a sign-out: %v", got)
+			t.Errorf("known users after a sign-out = %v, want %v", got, both)
 		}
 
 		time.Sleep(29 * 24 * time.Hour)
 		if got := known(); !slices.Equal(got, both) {
-			t.Errorf("after 29 days: %v", got)
+			t.Errorf("known users after 29 days = %v, want %v", got, both)
 		}
 
 		c.proxy.State = keyring.NodeRevoked
 		if got := known(); len(got) != 0 {
-			t.Errorf("a revoked node is believed: %v", got)
+			t.Errorf("known users from a revoked proxy = %v, want none", got)
 		}
 
 		c.proxy.State = keyring.NodeActive
 		time.Sleep(24 * time.Hour)
 		if got := known(); len(got) != 0 || len(c.records) != 0 {
-			t.Errorf("after 30 days: %v, %d records", got, len(c.records))
+			t.Errorf("after 30 days: known users %v, %d records; want none", got, len(c.records))
 		}
 	})
 }
@@ -98,11 +99,11 @@ func TestGroupsAreRecordedAtASignInAndWhenTheyChange(t *testing.T) {
 		for _, r := range c.recorded {
 			got = append(got, fmt.Sprint(r.Actor.CheckedAt.Sub(r.Actor.SignedInAt), signins.IdentityIn(r).Groups))
 			if r.Kind != audit.KindGroups || r.Actor.SessionID != id || r.Actor.MintingNode != c.proxy.ID {
-				t.Errorf("%+v", r)
+				t.Errorf("audit record = %+v, want a groups record with the session ID and the minting proxy", r)
 			}
 		}
 		if want := []string{"0s []", "1h0m0s [okta/finance]", "3h0m0s [okta/eng]"}; !slices.Equal(got, want) {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("times and groups in the audit records = %q, want %q", got, want)
 		}
 	})
 }
@@ -115,7 +116,8 @@ func TestTheLastSignInSaysThatTheProviderHasEndedIt(t *testing.T) {
 			t.Helper()
 			all, err := c.present().LastSignIns(t.Context())
 			if err != nil || len(all) != 1 || (all[0].ProviderEndedAt != nil) != ended {
-				t.Errorf("after %s: %v, %v", after, all, err)
+				t.Errorf("after %s: LastSignIns = %v, error %v; want one sign-in, with ProviderEndedAt set: %v",
+					after, all, err, ended)
 			}
 		}
 		renew := func(id, secret string, answer error) {

@@ -24,7 +24,8 @@ func TestAdoptedRevocationsApplyUntilTheStoreCatchesUp(t *testing.T) {
 
 	k := behind.source.Load().Keyring
 	if k.Nodes[proxy.ID].Trusted() || k.Keys[key.ID].State != keyring.KeySuspended {
-		t.Errorf("the node is %s and the key is %s", k.Nodes[proxy.ID].State, k.Keys[key.ID].State)
+		t.Errorf("node state %s, key state %s; want the node untrusted and the key suspended",
+			k.Nodes[proxy.ID].State, k.Keys[key.ID].State)
 	}
 	if k.Nodes[younger.ID] != nil || !behind.source.InForce().Before(newer.Revision) {
 		t.Error("the source has adopted or acknowledged more than the revocations")
@@ -34,7 +35,7 @@ func TestAdoptedRevocationsApplyUntilTheStoreCatchesUp(t *testing.T) {
 	behind.send(false, state.PutNode(proxy))
 	behind.source.AdoptRevocations(newer)
 	if !behind.source.Load().Keyring.Nodes[proxy.ID].Trusted() {
-		t.Error("an outdated view overrides the node's release")
+		t.Error("the node is still untrusted after its release, want the outdated view ignored")
 	}
 }
 
@@ -52,6 +53,6 @@ func TestAdoptedRevocationOfAdministratorSurvivesOlderView(t *testing.T) {
 	behind.source.AdoptRevocations(older)
 
 	if behind.source.Load().Keyring.Admins[admin.ID].RevokedAt.IsZero() {
-		t.Error("the administrator is not revoked")
+		t.Error("the administrator is not revoked after an older view was adopted, want the revocation kept")
 	}
 }

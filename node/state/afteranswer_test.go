@@ -20,7 +20,7 @@ func TestOnlyAfterAnswerUsesItsFeature(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := feature.All().OfResource("Route", docs[0].JSON); slices.Contains(got, "after-answer") != want {
-			t.Errorf("%s uses %q", audit, got)
+			t.Errorf("audit %s uses the features %q, want after-answer among them: %v", audit, got, want)
 		}
 	}
 }
@@ -34,7 +34,7 @@ func TestOnlyPassiveHealthUsesItsFeature(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := feature.All().OfResource("Route", docs[0].JSON); slices.Contains(got, "passive-health") != want {
-			t.Errorf("%s uses %q", health, got)
+			t.Errorf("health %s uses the features %q, want passive-health among them: %v", health, got, want)
 		}
 	}
 }

@@ -98,7 +98,7 @@ func (f *filler) fill(t *testing.T, v reflect.Value) {
 			f.fill(t, v.Field(i))
 		}
 	default:
-		t.Fatalf("no value for a %s", v.Type())
+		t.Fatalf("filler has no value for the type %s; add a case", v.Type())
 	}
 }
 
@@ -120,7 +120,7 @@ func unmarshal[M proto.Message](t *testing.T, e store.Entry, m M) M {
 func sameRecord(t *testing.T, what string, got, want any) {
 	t.Helper()
 	if diff := cmp.Diff(want, got, cmpopts.EquateComparable(netip.Prefix{})); diff != "" {
-		t.Errorf("%s lost something (-before +after):\n%s", what, diff)
+		t.Errorf("%s changed in the round trip (-before +after):\n%s", what, diff)
 	}
 }
 
@@ -174,12 +174,12 @@ func TestZeroStaysZero(t *testing.T) {
 	key, err := state.KeyOf(state.KeyProto(&keyring.Key{PublicKey: public}))
 	if err != nil || !key.NotBefore.IsZero() || !key.GraceUntil.IsZero() || key.State != "" ||
 		key.Cascade != "" || len(key.Grants) != 0 {
-		t.Errorf("key: %+v, %v", key, err)
+		t.Errorf("KeyOf = %+v, error %v; want zero times, state, cascade and grants", key, err)
 	}
 
 	if r := state.RevocationOf(state.RevocationProto(&keyring.Revocation{}),
 		revision.Revision{}); !r.ExpiresAt.IsZero() {
-		t.Errorf("revocation: %+v: it would be pruned", r)
+		t.Errorf("RevocationOf = %+v, want a zero ExpiresAt so that it is not pruned", r)
 	}
 }
 
@@ -187,25 +187,25 @@ func TestZeroStaysZero(t *testing.T) {
 func TestUnknownWordsAreNoWords(t *testing.T) {
 	t.Parallel()
 	if s := state.NodeStateOf(99); s != "" || (&keyring.Node{State: s}).Trusted() {
-		t.Errorf("node state %q", s)
+		t.Errorf("NodeStateOf(99) = %q, want an empty, untrusted state", s)
 	}
 	if r := state.RolesOf([]iapmeshv1.Role{99, iapmeshv1.Role_ROLE_PROXY}); len(r) != 1 ||
 		r[0] != keyring.RoleProxy {
-		t.Errorf("roles %v", r)
+		t.Errorf("RolesOf(99, proxy) = %v, want only proxy", r)
 	}
 }
 
 func TestRecordsThatCannotBeTrustedAreRefused(t *testing.T) {
 	t.Parallel()
 	if _, err := state.KeyOf(&iapmeshv1.ProvisioningKey{PublicKey: make([]byte, 31)}); err == nil {
-		t.Error("a key with a public half of 31 bytes")
+		t.Error("KeyOf accepted a public key of 31 bytes, want an error")
 	}
 	if _, err := state.KeyOf(&iapmeshv1.ProvisioningKey{PublicKey: make([]byte, 32),
 		SourceCidrs: []string{"10.0.0.0/99"}}); err == nil {
-		t.Error("a key whose source range is not understood would admit from everywhere")
+		t.Error("KeyOf accepted an invalid source range, which would admit nodes from anywhere; want an error")
 	}
 	if _, err := state.NodeOf(&iapmeshv1.Node{}); err == nil {
-		t.Error("a node without a key")
+		t.Error("NodeOf accepted a node without a public key, want an error")
 	}
 }
 
@@ -242,7 +242,7 @@ func TestAuthorityComesBack(t *testing.T) {
 	got, err := state.AuthorityOf(unmarshal(t, state.PutAuthority(a), &iapmeshv1.Authority{}), a.Revision)
 	if err != nil || !got.Certificate.Equal(a.Certificate) || len(got.CrossCertificates) != 1 ||
 		!got.CrossCertificates[0].Equal(a.CrossCertificates[0]) {
-		t.Fatalf("authority: %+v, %v", got, err)
+		t.Fatalf("AuthorityOf = %+v, error %v; want the same certificate and cross certificate", got, err)
 	}
 	sameRecord(t, "authority", bare(got), bare(a))
 
@@ -251,7 +251,7 @@ func TestAuthorityComesBack(t *testing.T) {
 		"a cross certificate": {Serial: "1", Certificate: first.Certificate.Raw, CrossCertificates: [][]byte{{1}}},
 	} {
 		if _, err := state.AuthorityOf(p, revision.Revision{}); err == nil {
-			t.Errorf("%s that is none", name)
+			t.Errorf("AuthorityOf accepted %s that cannot be parsed, want an error", name)
 		}
 	}
 }

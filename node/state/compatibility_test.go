@@ -45,18 +45,19 @@ func TestWhatANewerReleaseWroteIsNotInForce(t *testing.T) {
 
 			p := source.source.Load().Problem
 			if p == nil || p.Cause != cause || !strings.Contains(p.Err.Error(), c.says) {
-				t.Fatalf("problem: %+v", p)
+				t.Fatalf("Problem = %+v, want the cause %s with %q", p, cause, c.says)
 			}
 			if got := source.source.InForce(); got != before.Revision {
-				t.Errorf("the node acknowledges %s, and understood only %s", got, before.Revision)
+				t.Errorf("InForce = %s, want %s, the last revision that the node understood", got, before.Revision)
 			}
 			if _, err := state.Build(append(c.entries, state.PutMesh(mesh)), before.Revision); err == nil {
-				t.Error("a snapshot with it is accepted")
+				t.Error("Build accepted a snapshot with the unknown entries, want an error")
 			}
 
 			v := source.send(false, store.Entry{Key: c.entries[len(c.entries)-1].Key, Deleted: true})
 			if v.Problem != nil || source.source.InForce() != v.Revision {
-				t.Errorf("after its removal: problem %+v, in force %s", v.Problem, source.source.InForce())
+				t.Errorf("after the entry was removed: Problem %+v, InForce %s; want no problem and the latest revision",
+					v.Problem, source.source.InForce())
 			}
 		})
 	}
@@ -74,11 +75,11 @@ func TestANewerFormatStopsTheNode(t *testing.T) {
 	_, built := state.Build(entries, store.Revision{})
 	for _, err := range []error{source.Run(t.Context()), built} {
 		if err == nil || !strings.Contains(err.Error(), "written by a newer iapmesh") {
-			t.Errorf("error: %v", err)
+			t.Errorf("got error %v, want \"written by a newer iapmesh\"", err)
 		}
 	}
 	if source.Load() != nil {
-		t.Error("the state became a view")
+		t.Error("the source published a view of the newer format, want none")
 	}
 }
 
@@ -152,7 +153,8 @@ func FuzzKeepUnknown(f *testing.F) {
 		}
 		if err := proto.Unmarshal(once.Value, &after); err != nil || after.Name != before.Name ||
 			!slices.Equal(state.RolesOf(after.Grants), state.RolesOf(before.Grants)) {
-			t.Errorf("what the writer knows has changed: %v, was %v: %v", &after, &before, err)
+			t.Errorf("KeepUnknown changed known fields: got %v, want the name and grants of %v (error %v)",
+				&after, &before, err)
 		}
 	})
 }

@@ -51,7 +51,7 @@ func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
 		denial(keyring.DenySigningKey, "s-old", false), denial(keyring.DenyAdmin, "u-bob", false),
 	}
 	if n := len(before.OpenDenials(all)); n != len(all) {
-		t.Fatalf("%d of %d stand", n, len(all))
+		t.Fatalf("open denials = %d, want all %d", n, len(all))
 	}
 
 	denied := contents
@@ -71,15 +71,16 @@ func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
 		"administrator":          func(s *keyring.Snapshot) bool { return s.Admins["u-bob"].Check(at) != nil },
 	} {
 		if refused(before) || !refused(after) {
-			t.Errorf("%s: refused before: %t, after: %t", what, refused(before), refused(after))
+			t.Errorf("%s: refused before the denials %t and after them %t, want false and true",
+				what, refused(before), refused(after))
 		}
 	}
 
 	if !after.Nodes["n-ctl"].Trusted() {
-		t.Error("a denial evicts a control node, whose vote the mesh may need")
+		t.Error("a denial made a control node untrusted, want it kept because the mesh may need its vote")
 	}
 	if after.Nodes["n-px"].State.Final() {
-		t.Error("a denial revokes a node before the mesh has committed it")
+		t.Error("a denial put a node into a final state before it was committed")
 	}
 
 	var left []string
@@ -87,7 +88,7 @@ func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
 		left = append(left, d.Value)
 	}
 	if diff := cmp.Diff([]string{"n-px", "n-ctl"}, left); diff != "" {
-		t.Errorf("what is still to be committed where all else is refused (-want +got):\n%s", diff)
+		t.Errorf("denials that still need a commit differ (-want +got):\n%s", diff)
 	}
 }
 
@@ -114,10 +115,10 @@ func FuzzParseDenial(f *testing.F) {
 		}
 
 		if !bytes.Equal(append(bytes.Clone(d.Signature), d.Body...), raw) {
-			t.Fatal("it is not the bytes that it was read from")
+			t.Fatal("the parsed signature and body do not reproduce the input")
 		}
 		if err := d.Validate(); err != nil {
-			t.Fatalf("what was taken is not valid: %v", err)
+			t.Fatalf("ParseDenial accepted an invalid denial: %v", err)
 		}
 		var c keyring.Contents
 		c.Deny([]*keyring.SignedDenial{d}, revision.Revision{Epoch: 1}) // must not panic on an empty state

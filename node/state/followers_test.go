@@ -81,7 +81,7 @@ func TestFollowersGetSessionKeysWithoutHolderDetails(t *testing.T) {
 
 		got, want := state.ForFollowers(stored.Key, stored.Value), state.PutSigningKey(&key).Value
 		if !bytes.Equal(got, want) {
-			t.Errorf("%s key: got %q, want %q", kind, got, want)
+			t.Errorf("ForFollowers of a %s key = %q, want %q", kind, got, want)
 		}
 	}
 }
@@ -93,6 +93,6 @@ func TestFollowersGetDamagedNodesUnchanged(t *testing.T) {
 
 	damaged := stored[:len(stored)-1]
 	if got := state.ForFollowers(state.NodePath("n-1"), damaged); !bytes.Equal(got, damaged) {
-		t.Errorf("got %x, want %x", got, damaged)
+		t.Errorf("ForFollowers of a damaged record = %x, want it unchanged: %x", got, damaged)
 	}
 }

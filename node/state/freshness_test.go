@@ -90,7 +90,7 @@ func TestAgeAcrossARestart(t *testing.T) {
 			source, c := newTestSource(t), &clock{noon.Add(time.Minute)}
 			before := state.NewFreshness(source.source, c.now)
 			if before.Save() != nil {
-				t.Error("an age that is not known was saved")
+				t.Error("Save returned data although the age is unknown, want nil")
 			}
 
 			source.send(true, state.PutMesh(mesh))
@@ -120,7 +120,7 @@ func TestASavedAgeThatIsWrongCountsForNothing(t *testing.T) {
 	f := state.NewFreshness(source.source, (&clock{noon}).now)
 
 	if err := f.Restore([]byte("{")); err == nil {
-		t.Error("half a file")
+		t.Error("Restore accepted truncated JSON, want an error")
 	}
 
 	future, err := json.Marshal(map[string]any{"as_of": noon.Add(time.Hour), "now": noon, "revision": at(1)})
@@ -136,7 +136,7 @@ func TestASavedAgeThatIsWrongCountsForNothing(t *testing.T) {
 	}
 
 	if err := f.RestoreFile(filepath.Join(t.TempDir(), "none")); err != nil {
-		t.Errorf("no file: %v", err)
+		t.Errorf("RestoreFile of a missing file: got error %v, want none", err)
 	}
 }
 

@@ -35,13 +35,13 @@ func TestAMembershipIsActiveWhileOneSessionHasIt(t *testing.T) {
 	older := identity.Identity{Subject: "okta/carl", Groups: []string{"okta/eng"}}
 
 	if why := v.WhyInactive(r, newer, older); why != "" {
-		t.Errorf("with an older session that has the group: %s", why)
+		t.Errorf("WhyInactive with an older session that has the group = %q, want it active", why)
 	}
 	if why := v.WhyInactive(r); why != "" {
-		t.Errorf("without a known session: %s", why)
+		t.Errorf("WhyInactive without a known session = %q, want it active", why)
 	}
 	if v.WhyInactive(r, newer) == "" {
-		t.Error("active, although no session has the group")
+		t.Error("the membership is active although no session has the requesters' group, want it inactive")
 	}
 }
 
@@ -68,6 +68,6 @@ func TestAMembershipCountsAsApprovedByEachOfItsApprovers(t *testing.T) {
 		got = append(got, r.Id)
 	}
 	if want := []string{"extended by another", "an extension", "as the first of two"}; !slices.Equal(got, want) {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("ApprovedBy = %q, want %q", got, want)
 	}
 }

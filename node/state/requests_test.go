@@ -33,10 +33,10 @@ func TestAMembershipCountsOnlyInItsEpochAndCostsOthersNothing(t *testing.T) { //
 		v.Config.TemporaryGroups["root"] = &resource.TemporaryGroup{Requesters: ana.Groups}
 
 		if got := v.Memberships(&ana, now); len(got) != want {
-			t.Errorf("in epoch %d: %v", epoch, got)
+			t.Errorf("Memberships in epoch %d = %v, want %d", epoch, got, want)
 		}
 		if n := testing.AllocsPerRun(100, func() { v.Memberships(&bob, now).Groups() }); n > 0 {
-			t.Errorf("a user without a membership costs %v allocations", n)
+			t.Errorf("Memberships of a user without any made %v allocations, want 0", n)
 		}
 	}
 }
@@ -57,6 +57,6 @@ func TestTheBlockOfAnAddressEndsItsMemberships(t *testing.T) {
 	v.Config.TemporaryGroups["root"] = &resource.TemporaryGroup{}
 
 	if why := slices.Collect(maps.Values(v.VoidAccessRequests())); !slices.Equal(why, []string{state.RequesterRevoked}) {
-		t.Errorf("void: %q", why)
+		t.Errorf("reasons from VoidAccessRequests = %q, want only RequesterRevoked", why)
 	}
 }

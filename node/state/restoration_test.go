@@ -30,7 +30,7 @@ func TestTheGateIsShutUnlessConfirmed(t *testing.T) {
 	source := newTestSource(t)
 	v := source.send(true, state.PutMesh(mesh))
 	if v.Keyring.Closed() != nil {
-		t.Fatal("closed without a restoration")
+		t.Fatal("the mesh is closed without a restoration record, want it open")
 	}
 
 	for _, value := range [][]byte{{0xff}, {},
@@ -38,14 +38,14 @@ func TestTheGateIsShutUnlessConfirmed(t *testing.T) {
 			&keyring.Restoration{Phase: keyring.RestorationRunning}).Value} {
 		if v = source.send(false, store.Entry{Key: state.PathRestoration, Value: value}); !fault.Is(v.Keyring.Closed(),
 			fault.Unavailable) || !v.Keyring.Fenced(revision.Revision{Epoch: 99, Index: 99}) {
-			t.Errorf("%x opens the mesh", value)
+			t.Errorf("restoration record %x leaves the mesh open or sessions unfenced, want it closed and fenced", value)
 		}
 	}
 
 	if v = source.send(false, state.PutRestoration(&keyring.Restoration{Phase: keyring.RestorationConfirmed,
 		SessionsFrom: revision.Revision{Epoch: 2}})); v.Keyring.Closed() != nil ||
 		!v.Keyring.Fenced(revision.Revision{Epoch: 1, Index: 9}) {
-		t.Error("confirmed, and not open, or without its fence")
+		t.Error("after the confirmation, the mesh is closed or old sessions are not fenced; want it open and fenced")
 	}
 }
 
@@ -63,11 +63,11 @@ func TestAnAnnouncedRestorationShutsOlderViews(t *testing.T) {
 	source.source.Announce(&keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: 1},
 		Phase: keyring.RestorationConfirmed})
 	if v := source.source.Load(); v.Keyring.Closed() == nil || shown != 2 {
-		t.Errorf("the present view is open after the announcement (%d views shown)", shown)
+		t.Errorf("after the announcement, %d views were published; want 2, with the current view closed", shown)
 	}
 
 	if v := source.send(false, state.PutNode(node(1, "eu"))); v.Keyring.Closed() == nil || len(v.Keyring.Nodes) != 1 {
-		t.Error("a later view of before the restoration is open")
+		t.Error("a later view from before the restore is open or lacks its node, want it closed and up to date")
 	}
 
 	at := store.Revision{Epoch: 2, Index: 1}
@@ -76,7 +76,8 @@ func TestAnAnnouncedRestorationShutsOlderViews(t *testing.T) {
 			SessionsFrom: revision.Revision{Epoch: 2}})}}
 	v, err := source.source.WaitRevision(t.Context(), at)
 	if err != nil || v.Keyring.Closed() != nil || !v.Keyring.Fenced(revision.Revision{Epoch: 1, Index: 99}) {
-		t.Errorf("the restored state, which is confirmed: %v, %v", err, v.Keyring.Closed())
+		t.Errorf("confirmed restored state: WaitRevision error %v, Closed %v; want an open view that fences old sessions",
+			err, v.Keyring.Closed())
 	}
 }
 
@@ -109,16 +110,16 @@ func TestSendEntries(t *testing.T) {
 		})
 
 		if err != nil || !slices.Equal(parts, c.parts) {
-			t.Errorf("%s: messages of %v records, want %v, error %v", name, parts, c.parts, err)
+			t.Errorf("%s: records per message = %v, want %v and no error; got error %v", name, parts, c.parts, err)
 		}
 		if !reflect.DeepEqual(in, out) {
-			t.Errorf("%s: other records came out", name)
+			t.Errorf("%s: the records sent differ from the input", name)
 		}
 	}
 
 	broken := errors.New("broken")
 	if err := state.SendEntries([]store.Entry{{Key: "a"}},
 		func(*iapmeshv1.SnapshotEntries) error { return broken }); !errors.Is(err, broken) {
-		t.Errorf("an error of the stream is lost: %v", err)
+		t.Errorf("SendEntries with a failing stream: got error %v, want the stream's error", err)
 	}
 }

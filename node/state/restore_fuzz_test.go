@@ -44,16 +44,16 @@ func FuzzARestoredSnapshot(f *testing.F) {
 
 		if out.Keys[gone.ID].State != keyring.KeyRevoked || out.Nodes[left.ID].State != keyring.NodeRevoked ||
 			out.Admins["u-1"].RevokedAt.IsZero() {
-			t.Fatal("what is revoked is not any more")
+			t.Fatal("the restore undid the revocation of a key, node or administrator")
 		}
 		for id, k := range out.Keys {
 			if k.State == keyring.KeyActive || k.State == keyring.KeyRetiring || k.State == keyring.KeyPending {
-				t.Fatalf("key %s is %s before anybody has confirmed", id, k.State)
+				t.Fatalf("key %s is %s before the restore is confirmed, want it unusable", id, k.State)
 			}
 		}
 		for id, n := range out.Nodes {
 			if n.Trusted() {
-				t.Fatalf("node %s is %s before anybody has confirmed", id, n.State)
+				t.Fatalf("node %s is %s before the restore is confirmed, want it untrusted", id, n.State)
 			}
 		}
 	})

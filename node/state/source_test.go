@@ -65,7 +65,7 @@ func newTestSource(t testing.TB, onView ...func(*state.View)) *testSource {
 	t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
-			t.Errorf("run: %v", err)
+			t.Errorf("Source.Run: %v", err)
 		}
 	})
 	return source
@@ -132,14 +132,14 @@ func TestNoViewBeforeThereIsAMesh(t *testing.T) {
 		Entries: []store.Entry{state.PutNode(node(1, "eu"))}}
 	source.index = 1
 	if v := source.source.Load(); v != nil {
-		t.Fatalf("view %+v of a store that holds no mesh", v)
+		t.Fatalf("Load without a mesh record = %+v, want nil", v)
 	}
 
 	if v := source.send(false, state.PutMesh(mesh)); len(v.Keyring.Nodes) != 1 || v.Keyring.Mesh != mesh {
-		t.Errorf("view: %+v", v.Keyring.Contents)
+		t.Errorf("first view = %+v, want the mesh and the earlier node", v.Keyring.Contents)
 	}
 	if len(shown) != 1 {
-		t.Errorf("%d views were told of, want that of the mesh alone", len(shown))
+		t.Errorf("published views = %d, want only the 1 with the mesh record", len(shown))
 	}
 }
 
@@ -159,16 +159,17 @@ func TestAViewNeverChanges(t *testing.T) {
 
 	if !maps.Equal(first.Keyring.Nodes, nodes) || !maps.Equal(first.Keyring.Revocations[keyring.RevokeSubject],
 		revoked) || first.Keyring.Nodes[n.ID].State != keyring.NodeActive {
-		t.Errorf("the first view changed: %+v", first.Keyring.Contents)
+		t.Errorf("the first view changed to %+v after a later commit, want it unchanged", first.Keyring.Contents)
 	}
 	if len(second.Keyring.Nodes) != 2 || second.Keyring.Nodes[n.ID].State != keyring.NodeRevoked ||
 		second.Keyring.Revoked("s", "okta/ana", revision.Revision{}) != nil {
-		t.Errorf("the second view: %+v", second.Keyring.Contents)
+		t.Errorf("second view = %+v, want 2 nodes, the first one revoked, and no subject revocation",
+			second.Keyring.Contents)
 	}
 
 	third := source.send(true, state.PutMesh(mesh), state.PutNode(node(3, "eu"))) // a reset drops the records that it omits
 	if len(third.Keyring.Nodes) != 1 || third.Keyring.Nodes[n.ID] != nil {
-		t.Errorf("after a reset: %+v", third.Keyring.Nodes)
+		t.Errorf("nodes after a reset = %+v, want only the node in the reset", third.Keyring.Nodes)
 	}
 }
 
@@ -196,14 +197,14 @@ func TestWhatIsNotUnderstoodRefuses(t *testing.T) {
 	later := revision.Revision{Epoch: 9}
 	switch {
 	case v.Keyring.Nodes[n.ID] != nil:
-		t.Error("a node whose record was damaged is still trusted, or one under another's name")
+		t.Error("the node whose record was damaged is still in the view, want it dropped")
 	case v.Keyring.Admins["u-1"] != nil:
-		t.Error("an administrator whose record was damaged still counts")
+		t.Error("the administrator whose record was damaged is still in the view, want it dropped")
 	case v.Keyring.Revoked("x", "okta/ana", later) == nil || v.Keyring.Blocked("okta/ana") == nil ||
 		v.Keyring.Revoked("sid", "y", later) == nil:
-		t.Error("a revocation whose record was damaged refuses nobody")
+		t.Error("a damaged revocation record has no effect, want it to revoke the subject or session in its key")
 	case len(v.Keyring.Authorities) != 1:
-		t.Errorf("authorities: %v", v.Keyring.Authorities)
+		t.Errorf("authorities = %v, want only the undamaged one", v.Keyring.Authorities)
 	}
 }
 
@@ -216,7 +217,7 @@ func TestARevocationsPathCounts(t *testing.T) {
 	v := source.send(true, state.PutMesh(mesh), e)
 	r := v.Keyring.Revoked("s", "okta/a/b", revision.Revision{})
 	if r == nil || r.Value != "okta/a/b" || r.Kind != keyring.RevokeSubject || r.Revision != v.Revision {
-		t.Errorf("revocation: %+v", r)
+		t.Errorf("revocation = %+v, want one of the subject okta/a/b at the view's revision", r)
 	}
 }
 
@@ -228,7 +229,7 @@ func TestAManifestThatCannotBeInForceLeavesTheFormerOne(t *testing.T) {
 	good := source.send(true, state.PutMesh(mesh), blob,
 		state.PutManifest(&iapmeshv1.Manifest{Entries: []*iapmeshv1.ManifestEntry{entry}}))
 	if source.source.Problem() != "" || good.Config.Digest == [32]byte{} {
-		t.Fatalf("problem %q", source.source.Problem())
+		t.Fatalf("valid manifest: Problem = %q, want no problem and a configuration digest", source.source.Problem())
 	}
 
 	mislabelled := &iapmeshv1.ManifestEntry{Kind: "Zone", Name: "c", Hash: entry.Hash}
@@ -243,23 +244,27 @@ func TestAManifestThatCannotBeInForceLeavesTheFormerOne(t *testing.T) {
 	} {
 		v := source.send(false, broken)
 		if v.Config != good.Config || source.source.Problem() == "" {
-			t.Errorf("%s: configuration %x, problem %q", name, v.Config.Digest, source.source.Problem())
+			t.Errorf("%s: configuration %x, problem %q; want the previous configuration and a problem",
+				name, v.Config.Digest, source.source.Problem())
 		}
 		// An unrelated commit must neither fix nor hide the problem.
 		if v := source.send(false, state.PutNode(node(7, "eu"))); v.Config.Digest != good.Config.Digest ||
 			source.source.Problem() == "" {
-			t.Errorf("%s, one commit later: configuration %x, problem %q", name, v.Config.Digest, source.source.Problem())
+			t.Errorf("%s, one commit later: configuration %x, problem %q; want the previous configuration and a problem",
+				name, v.Config.Digest, source.source.Problem())
 		}
 	}
 
 	source.send(false, state.PutManifest(&iapmeshv1.Manifest{Entries: []*iapmeshv1.ManifestEntry{entry, missing}}))
 	if v := source.send(false, other); source.source.Problem() != "" || v.Config.Digest == good.Config.Digest {
-		t.Errorf("the blob came: problem %q", source.source.Problem())
+		t.Errorf("after the missing blob arrived: Problem = %q, want no problem and the new configuration",
+			source.source.Problem())
 	}
 
 	if v := source.send(false, store.Entry{Key: state.PathManifest, Deleted: true}); v.Config == nil ||
 		len(v.Config.Routes) != 0 || source.source.Problem() != "" {
-		t.Errorf("the manifest was deleted: %+v, problem %q", v.Config, source.source.Problem())
+		t.Errorf("after the manifest was deleted: configuration %+v, problem %q; want no routes and no problem",
+			v.Config, source.source.Problem())
 	}
 }
 
@@ -273,7 +278,7 @@ func TestABlobUnderAnothersHashIsNone(t *testing.T) {
 	source.send(true, state.PutMesh(mesh), blob,
 		state.PutManifest(&iapmeshv1.Manifest{Entries: []*iapmeshv1.ManifestEntry{entry}}))
 	if p := source.source.Problem(); !strings.Contains(p, "Zone/a: its blob is missing") {
-		t.Errorf("problem: %q", p)
+		t.Errorf("Problem = %q, want \"Zone/a: its blob is missing\"", p)
 	}
 }
 
@@ -298,12 +303,13 @@ func TestReadersAndTheFollower(t *testing.T) {
 				v := source.source.Load()
 				if v.Revision.Before(last) || v.Revision != v.Keyring.Revision ||
 					uint64(len(v.Keyring.Nodes)) != v.Revision.Index-1 {
-					t.Errorf("after %v: view %v with %d nodes", last, v.Revision, len(v.Keyring.Nodes))
+					t.Errorf("after revision %v, Load returned revision %v with %d nodes; want no older revision, and one node per later commit",
+						last, v.Revision, len(v.Keyring.Nodes))
 					return
 				}
 				last = v.Revision
 				if source.source.Served().Before(revision.Revision{}) {
-					t.Error("served less than nothing")
+					t.Error("Served is before the zero revision")
 				}
 			}
 		})
@@ -311,14 +317,14 @@ func TestReadersAndTheFollower(t *testing.T) {
 
 	for i := range 100 {
 		if v := source.send(false, state.PutNode(node(byte(i), "eu"))); source.source.Served() != v.Revision {
-			t.Errorf("served %v, view %v", source.source.Served(), v.Revision)
+			t.Errorf("Served = %v, want the view's revision %v", source.source.Served(), v.Revision)
 		}
 	}
 
 	close(stop)
 	readers.Wait()
 	if len(seen) != 101 {
-		t.Errorf("%d views were told of", len(seen))
+		t.Errorf("published views = %d, want 101", len(seen))
 	}
 }
 
@@ -329,7 +335,7 @@ func TestWaitEndsWithItsContext(t *testing.T) {
 	cancel()
 	if _, err := source.source.WaitRevision(ctx, revision.Revision{Epoch: 1, Index: 1}); !fault.Is(err,
 		fault.Unavailable) {
-		t.Errorf("%v", err)
+		t.Errorf("WaitRevision with a canceled context: got error %v, want Unavailable", err)
 	}
 }
 
@@ -339,7 +345,7 @@ func TestRunEndsWithTheStore(t *testing.T) {
 	close(s)
 	if err := state.NewSource(s, slog.New(slog.DiscardHandler)).Run(t.Context()); !fault.Is(err,
 		fault.Unavailable) {
-		t.Errorf("%v, want unavailable", err)
+		t.Errorf("Run with a closed store: got error %v, want Unavailable", err)
 	}
 }
 
@@ -365,20 +371,20 @@ func FuzzBuilder(f *testing.F) {
 			state.PutMesh(mesh))
 
 		if v.Config == nil || v.Keyring == nil {
-			t.Fatal("a view without a part")
+			t.Fatal("the view has no configuration or no keyring")
 		}
 		if key1 == state.PathRestoration && v.Keyring.Closed() == nil && !confirmed(value1) {
-			t.Fatal("a restoration that nobody has confirmed opens the mesh")
+			t.Fatal("the mesh is open although the restoration record is not confirmed")
 		}
 
 		for id, n := range v.Keyring.Nodes {
 			if n.ID != id {
-				t.Fatalf("node %q lies under %q", n.ID, id)
+				t.Fatalf("node %q is stored under the ID %q, want its own ID", n.ID, id)
 			}
 		}
 		if value, ok := strings.CutPrefix(key1, state.PrefixRevocation+"subject/"); ok &&
 			v.Keyring.Revoked("", value, revision.Revision{}) == nil {
-			t.Fatalf("%q refuses nobody", key1)
+			t.Fatalf("the revocation record %q has no effect, want its subject revoked", key1)
 		}
 	})
 }
@@ -408,7 +414,7 @@ func TestAStatusOverride(t *testing.T) {
 	is := func(when string, want keyring.NodeState) {
 		t.Helper()
 		if n := source.source.Load().Keyring.Nodes[id]; n.State != want {
-			t.Errorf("%s: it is %s, want %s", when, n.State, want)
+			t.Errorf("%s: node state = %s, want %s", when, n.State, want)
 		}
 	}
 
@@ -457,11 +463,11 @@ func TestStatusOverrideIsOrderedByRevision(t *testing.T) {
 	source.source.OverrideStatus(&state.MembershipStatus{Node: n.ID, State: keyring.NodeQuarantined,
 		Since: n.StateSince, Revision: source.source.Revision()})
 	if source.source.Load().Keyring.Nodes[n.ID].Trusted() {
-		t.Error("a quarantine with the same time as the record is ignored")
+		t.Error("the node is trusted after a quarantine with the same timestamp as its record, want it untrusted")
 	}
 
 	source.send(false, state.PutNode(n))
 	if !source.source.Load().Keyring.Nodes[n.ID].Trusted() {
-		t.Error("a later release with the same time is ignored")
+		t.Error("the node is untrusted after a later release with the same timestamp, want it trusted")
 	}
 }

@@ -57,7 +57,7 @@ func TestAReleasedRowCoversNoNewField(t *testing.T) {
 	today["resource Route.ssh.banner"] = true
 	findings := checkTable(rowsAfter(version.PreviousRelease), vocabularyOf(t, version.PreviousRelease), today)
 	if !strings.Contains(strings.Join(findings, "\n"), "Route.ssh.banner is new") {
-		t.Errorf("the findings are %q", findings)
+		t.Errorf("findings = %q, want one that Route.ssh.banner is new", findings)
 	}
 }
 
@@ -83,16 +83,16 @@ func TestAMissingRowIsFound(t *testing.T) {
 		old, today := vocabularyOf(t, "0.2"), todaysVocabulary(t)
 		maps.DeleteFunc(old, func(have string, _ bool) bool { return have == term || strings.HasPrefix(have, term+".") })
 		if findings := checkTable(feature.All(), old, today); !strings.Contains(strings.Join(findings, "\n"), term) {
-			t.Errorf("%s has no row, and the findings are %q", term, findings)
+			t.Errorf("%s without a row: findings = %q, want the term reported", term, findings)
 		}
 		if findings := checkTable(append(feature.All(), row), old, today); len(findings) > 0 {
-			t.Errorf("%s has a row, and the findings are %q", term, findings)
+			t.Errorf("%s with a row: findings = %q, want none", term, findings)
 		}
 	}
 
 	misspelt := append(feature.All(), feature.Feature{Name: "x", Resources: []string{"Route.afinity"}})
 	if len(checkTable(misspelt, vocabularyOf(t, "0.2"), todaysVocabulary(t))) != 1 {
-		t.Error("a row that names no field is not found")
+		t.Error("checkTable did not report exactly one finding for a row with a misspelt field")
 	}
 }
 
@@ -136,7 +136,7 @@ func TestNewFieldsAreOmittedUnlessSet(t *testing.T) {
 	resourceFields(t, func(path string, f reflect.StructField) {
 		parent := path[:strings.LastIndexByte(path, '.')]
 		if old["resource "+parent] && !old["resource "+path] && !strings.Contains(f.Tag.Get("json"), ",omit") {
-			t.Errorf("%s needs omitempty or omitzero", path)
+			t.Errorf("the new field %s needs omitempty or omitzero in its json tag", path)
 		}
 	})
 }
@@ -185,7 +185,7 @@ func todaysVocabulary(t *testing.T) vocabulary {
 		if m := state.MessageAt(key); m != nil {
 			v.addMessage(m.ProtoReflect().Descriptor())
 		} else {
-			t.Errorf("messageAt does not say which message lies at %s", key)
+			t.Errorf("messageAt has no message type for the key %s", key)
 		}
 	}
 
@@ -210,7 +210,7 @@ func constants(t *testing.T, dir, pattern string) (values []string) {
 	}
 
 	if len(values) == 0 {
-		t.Fatalf("%s has no constant like %s", dir, pattern)
+		t.Fatalf("%s has no constant that matches %s", dir, pattern)
 	}
 	return values
 }

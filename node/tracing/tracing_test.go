@@ -70,7 +70,8 @@ func TestATraceContextCountsAsFarAsItsCallerIsTrusted(t *testing.T) {
 		parent, state := strings.Join(out["Traceparent"], "\n"), strings.Join(out["Tracestate"], "\n")
 		if len(parent) != len(sampled) || strings.Contains(parent, "00f067aa0ba902b7") || state != tc.passed ||
 			strings.Contains(parent, theirTrace) != tc.continued || (parent[54]&1 == 1) != tc.samples {
-			t.Errorf("%s: the application gets %q and %q", name, parent, state)
+			t.Errorf("%s: the application gets traceparent %q and tracestate %q; want a new span ID, trace continued %v, sampled %v and tracestate %q",
+				name, parent, state, tc.continued, tc.samples, tc.passed)
 		}
 	}
 }
@@ -90,7 +91,7 @@ func TestCallersCannotForceSamplingWithoutLimit(t *testing.T) {
 		tracer := withRatio(0)
 		for range 3 {
 			if n := count(tracer, tracing.Anonymous, sampled); n != 0 {
-				t.Errorf("%d anonymous requests were sampled", n)
+				t.Errorf("sampled anonymous requests = %d, want 0", n)
 			}
 			if n := count(tracer, tracing.Authenticated, sampled); n != 100 {
 				t.Errorf("%d requests were sampled in a second, want 100", n)
@@ -101,7 +102,7 @@ func TestCallersCannotForceSamplingWithoutLimit(t *testing.T) {
 		// The SDK's own ratio sampler would sample this trace ID every time.
 		lowest := "00-00000000000000010000000000000000-00f067aa0ba902b7-00"
 		if n := count(withRatio(0.1), tracing.Authenticated, lowest); n < 750 || n > 1250 { // 8 standard deviations
-			t.Errorf("%d of 10000 requests were sampled with a ratio of 0.1", n)
+			t.Errorf("%d of 10000 requests were sampled at a ratio of 0.1, want 750 to 1250", n)
 		}
 	})
 }
@@ -114,7 +115,7 @@ func FuzzTraceContext(f *testing.F) {
 	f.Fuzz(func(t *testing.T, parent, state string) {
 		out := passOn(tracer, tracing.Authenticated, http.Header{"Traceparent": {parent}, "Tracestate": {state}})
 		if got := out.Get("Traceparent") + " " + out.Get("Tracestate"); !valid.MatchString(got) {
-			t.Errorf("the application gets %q", got)
+			t.Errorf("the application gets the trace context %q, want a well-formed one", got)
 		}
 	})
 }
@@ -170,7 +171,7 @@ func (r *running) await(result string, n int) {
 	defer poll.Stop()
 	for deadline := time.Now().Add(patience); r.spans(result) != n; <-poll.C {
 		if time.Now().After(deadline) {
-			r.t.Fatalf("%d spans are %s, want %d", r.spans(result), result, n)
+			r.t.Fatalf("timed out with %d spans counted as %s, want %d", r.spans(result), result, n)
 		}
 	}
 }
@@ -199,7 +200,7 @@ func TestTheTokenIsReadAgainAndIsNotLogged(t *testing.T) {
 	c := tracing.Config{OTLP: server.URL + "/v1/traces"}
 	c.Token.File, c.TLS.CAFile = filepath.Join(t.TempDir(), "token"), filepath.Join(t.TempDir(), "ca.pem")
 	if err := c.Check("tracing"); err == nil || !strings.Contains(err.Error(), "tracing.tls") {
-		t.Errorf("without its files: %v", err)
+		t.Errorf("Check without the token and CA files: got error %v, want one about tracing.tls", err)
 	}
 
 	write(t, c.TLS.CAFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))
@@ -214,10 +215,10 @@ func TestTheTokenIsReadAgainAndIsNotLogged(t *testing.T) {
 
 	tracer.stop()
 	if log := tracer.log.String(); !strings.Contains(log, "401") || strings.Contains(log, "s3cret") {
-		t.Errorf("the log: %s", log)
+		t.Errorf("log = %s, want it to contain 401 but not the token", log)
 	}
 	if n := len(collector.Spans()); n != 600 {
-		t.Errorf("the collector has %d spans", n)
+		t.Errorf("spans at the collector = %d, want 600", n)
 	}
 }
 
@@ -232,7 +233,7 @@ func TestTheLastSpansAreSentAtTheEnd(t *testing.T) {
 	began := time.Now()
 	tracer.stop()
 	if n := len(collector.Spans()); n != 10 && time.Since(began) < 2*time.Second { // a longer time means that the machine paused
-		t.Errorf("the collector has %d of 10 spans", n)
+		t.Errorf("spans at the collector after the stop = %d, want 10", n)
 	}
 }
 
@@ -252,12 +253,12 @@ func TestNobodyWaitsForACollectorThatHangs(t *testing.T) {
 
 	tracer.requests(20_000) // if requests waited for queue space, this would take minutes and drop no spans
 	if n := tracer.spans("dropped"); n < 10_000 || n > 20_000-4096 {
-		t.Errorf("%d spans were dropped", n)
+		t.Errorf("dropped spans = %d, want 10000 to 15904", n)
 	}
 
 	began := time.Now()
 	tracer.stop()
 	if took := time.Since(began); took > time.Minute { // it takes 2 s, and would take 90 s if it waited for each batch
-		t.Errorf("it took %s to stop", took)
+		t.Errorf("stopping took %s, want less than a minute", took)
 	}
 }

@@ -83,7 +83,7 @@ func TestACertificateWithoutAHostCountsOnlyIfItIsInCA(t *testing.T) {
 			m.CA = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: tc.trusted.Leaf.Raw}))
 			_, _, err := send(t, newPool(t).Group("", []upstream.Member{m}), http.MethodGet, "")
 			if (err == nil) != (tc.failure == "") || err != nil && !strings.Contains(err.Error(), tc.failure) {
-				t.Errorf("error %v, want %q", err, tc.failure)
+				t.Errorf("request: got error %v, want %q (empty means no error)", err, tc.failure)
 			}
 		})
 	}
@@ -119,7 +119,7 @@ func TestVerifyCASkipsOnlyTheHostName(t *testing.T) {
 			m.CA, m.Verify = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Leaf.Raw})), "ca"
 			_, _, err := send(t, newPool(t).Group("", []upstream.Member{m}), http.MethodGet, "")
 			if (err == nil) != (tc.failure == "") || err != nil && !strings.Contains(err.Error(), tc.failure) {
-				t.Errorf("error %v, want %q", err, tc.failure)
+				t.Errorf("request: got error %v, want %q (empty means no error)", err, tc.failure)
 			}
 		})
 	}

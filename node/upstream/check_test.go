@@ -75,7 +75,8 @@ func TestHealthChecks(t *testing.T) {
 				}
 				cancel()
 				if checked.Healthy() != works || (g.Pick() == checked) != works {
-					t.Errorf("it works: %v, healthy: %v, picked: %v", works, checked.Healthy(), g.Pick().Name)
+					t.Errorf("application working: %v; Healthy = %v, picked %v; want it healthy and picked only while it works",
+						works, checked.Healthy(), g.Pick().Name)
 				}
 			}
 		})
@@ -101,7 +102,7 @@ func TestAFailureIsShortText(t *testing.T) {
 			pool.Check(t.Context(), []*upstream.Group{g})
 			f := g.Upstreams()[0].Failure()
 			if f.Err == nil || !strings.Contains(f.Err.Error(), "500") || !utf8.ValidString(f.Err.Error()) || len(f.Err.Error()) > 600 {
-				t.Errorf("%.100q", f.Err)
+				t.Errorf("failure = %.100q, want valid UTF-8 of at most 600 bytes that contains 500", f.Err)
 			}
 		})
 	}
@@ -119,7 +120,8 @@ func TestAHealthCheckShowsThatAnUpstreamIsBack(t *testing.T) {
 	first := g.Upstreams()[0]
 
 	if _, _, err := send(t, g, http.MethodGet, ""); err != nil || first.Healthy() {
-		t.Fatalf("healthy: %v; %v", first.Healthy(), err)
+		t.Fatalf("after a request: first upstream healthy = %v, error %v; want it unhealthy and the request served by the other",
+			first.Healthy(), err)
 	}
 
 	s := &httptest.Server{Listener: open(), Config: &http.Server{Handler: http.HandlerFunc(
@@ -129,7 +131,7 @@ func TestAHealthCheckShowsThatAnUpstreamIsBack(t *testing.T) {
 
 	for deadline := time.Now().Add(patience); !first.Healthy(); pool.Check(t.Context(), []*upstream.Group{g}) {
 		if time.Now().After(deadline) {
-			t.Fatal("it is still left out")
+			t.Fatal("timed out waiting for a health check to mark the upstream healthy")
 		}
 	}
 }

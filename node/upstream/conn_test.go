@@ -68,15 +68,15 @@ func testAResponseThatStallsFollowsItsContext(t *testing.T, w wire) {
 		ctx, cancel := context.WithCancel(t.Context())
 		got, err := get(watchedContext{ctx, sync.OnceFunc(func() { resume <- struct{}{} })}, path)
 		if cancel(); err != nil || got != begin+connection {
-			t.Errorf("%s goes on: %q, %v; want %q", path, got, err, begin+connection)
+			t.Errorf("%s resumed after the stall: body %q, error %v; want %q", path, got, err, begin+connection)
 		}
 		if got, err := get(t.Context(), "/"); err != nil || got != connection {
-			t.Errorf("after %s: connection %q, %v; want %q", path, got, err, connection)
+			t.Errorf("request after %s: connection %q, error %v; want the same connection %q", path, got, err, connection)
 		}
 
 		ctx, cancel = context.WithCancel(t.Context())
 		if got, err := get(watchedContext{ctx, cancel}, path); err == nil {
-			t.Errorf("%s has ended with its context, but without an error: %q", path, got)
+			t.Errorf("%s with a canceled context returned %q, want an error", path, got)
 		}
 	}
 }

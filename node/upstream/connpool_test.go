@@ -112,7 +112,7 @@ func TestBusyConnectionsAreRetiredWithoutFailingRequests(t *testing.T) {
 						sent.Add(1)
 						res, err := app.post(ctx, "/", tc.contentType, tc.size)
 						if err != nil {
-							t.Errorf("after %d connections: %v", app.opened.Load(), err)
+							t.Errorf("request failed after %d connections: %v", app.opened.Load(), err)
 							return
 						}
 						res.Body.Close()
@@ -123,7 +123,7 @@ func TestBusyConnectionsAreRetiredWithoutFailingRequests(t *testing.T) {
 
 			app.endStream()
 			if body, err := io.ReadAll(stream.Body); string(body) != "complete" || err != nil {
-				t.Errorf("the stream on the first connection ended with %q, %v", body, err)
+				t.Errorf("the stream on the first connection ended with %q, error %v; want \"complete\"", body, err)
 			}
 			if got, want := app.requests.Load(), sent.Load()+1; got != want {
 				t.Errorf("the application got %d requests, want %d", got, want)
@@ -139,7 +139,8 @@ func TestHealthChecksMoveToNewConnections(t *testing.T) {
 		for deadline := time.Now().Add(patience); app.lastUsed.Load() < 3; {
 			app.pool.Check(t.Context(), []*upstream.Group{app.group})
 			if time.Now().After(deadline) {
-				t.Fatalf("%s: health checks stay on connection %d", protocol, app.lastUsed.Load())
+				t.Fatalf("%s: health checks still use connection %d, want them to reach at least the third connection",
+					protocol, app.lastUsed.Load())
 			}
 		}
 	}

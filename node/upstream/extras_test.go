@@ -82,11 +82,11 @@ func TestExtraConnectionsToAProxy(t *testing.T) {
 
 		f.setVanished(true, both[0])
 		if by, took := f.openTunnel(g); by != "node://p1" || took > 3*time.Second {
-			t.Errorf("first tunnel: by %s, after %s", by, took)
+			t.Errorf("first tunnel: served by %s after %s, want node://p1 within 3s", by, took)
 		}
 
 		if by, took := f.openTunnel(g); by != "node://p1" || took > 400*time.Millisecond {
-			t.Errorf("by %s, after %s", by, took)
+			t.Errorf("second tunnel: served by %s after %s, want node://p1 within 400ms", by, took)
 		}
 	})
 
@@ -95,7 +95,7 @@ func TestExtraConnectionsToAProxy(t *testing.T) {
 		g := f.route("app", false, f.region("us", proxies("p", 1, false)...))
 		f.openTunnel(g)
 		if _, took := f.openTunnel(g); took != 0 {
-			t.Errorf("a tunnel waited %s for a connection", took)
+			t.Errorf("a tunnel waited %s for a connection, want an extra connection to be ready", took)
 		}
 
 		(*eager.retire.Load())()
@@ -110,7 +110,7 @@ func TestExtraConnectionsToAProxy(t *testing.T) {
 		f.openTunnel(g)
 
 		if u := g.Upstreams()[0]; !u.Healthy() {
-			t.Error(u.Failure().Err)
+			t.Errorf("the proxy is unhealthy with %v after it refused extra connections, want it healthy", u.Failure().Err)
 		}
 	})
 }

@@ -127,7 +127,7 @@ func TestRequestsFindAnUpstreamThatCanBeReached(t *testing.T) {
 			for i := range 20 {
 				body := fmt.Sprint("body ", i)
 				if got, _, err := send(t, g, http.MethodPost, body); err != nil || got != tc.want+" "+body {
-					t.Fatalf("request %d: %q %v", i, got, err)
+					t.Fatalf("request %d: response %q, error %v; want it served by %s", i, got, err, tc.want)
 				}
 			}
 		})
@@ -144,7 +144,7 @@ func TestNoUpstreamCanBeReached(t *testing.T) {
 		_, _, err := send(t, g, http.MethodGet, "")
 		if err == nil || !errors.As(err, new(*upstream.DialError)) || !strings.Contains(err.Error(), one+": ") ||
 			!strings.Contains(err.Error(), two+": ") {
-			t.Errorf("%v", err)
+			t.Errorf("got error %v, want a DialError that names both upstreams", err)
 		}
 	}
 }
@@ -164,7 +164,7 @@ func TestAnUpstreamComesBack(t *testing.T) {
 
 	for range 100 {
 		if g.Pick() == first {
-			t.Fatal("it is picked although it is down")
+			t.Fatal("Pick returned the upstream that is down")
 		}
 	}
 
@@ -177,7 +177,7 @@ func TestAnUpstreamComesBack(t *testing.T) {
 			t.Fatal(err)
 		}
 		if time.Now().After(deadline) {
-			t.Fatal("it never comes back")
+			t.Fatal("timed out waiting for the recovered upstream to become healthy")
 		}
 	}
 }
@@ -206,7 +206,8 @@ func TestOnlySafeRequestsAreRepeated(t *testing.T) {
 			g := newPool(t).Group("eu", []upstream.Member{member(bad.URL, "eu"), member(good, "")})
 			got, _, err := send(t, g, tc.method, tc.body)
 			if (err == nil && got == "good ") != tc.want || len(asked) != 1 {
-				t.Errorf("%q, asked %d times: %v", got, len(asked), err)
+				t.Errorf("response %q, %d requests to the failing upstream, error %v; want 1 request, and a retry elsewhere: %v",
+					got, len(asked), err, tc.want)
 			}
 		})
 	}
@@ -251,7 +252,7 @@ func TestARequestWithoutAnAnswerInTime(t *testing.T) {
 
 			got, _, err := send(t, g, tc.method, "")
 			if (err == nil && got == "good ") != tc.want {
-				t.Errorf("%q %v", got, err)
+				t.Errorf("response %q, error %v; want a retry at the other upstream: %v", got, err, tc.want)
 			}
 		})
 	}
@@ -272,7 +273,7 @@ func TestARequestDoesNotReachAllUpstreamsThatBreakItOff(t *testing.T) {
 	}
 
 	if _, _, err := send(t, newPool(t).Group("", members), http.MethodGet, ""); err == nil || asked.Load() != 3 {
-		t.Errorf("%d upstreams got it: %v", asked.Load(), err)
+		t.Errorf("%d upstreams got the request, error %v; want 3 and an error", asked.Load(), err)
 	}
 }
 
@@ -286,15 +287,15 @@ func TestAnUpstreamThatNeverAnswersIsLeftOut(t *testing.T) {
 
 	for i := range 3 {
 		if !g.Upstreams()[0].Healthy() {
-			t.Errorf("it is left out after %d requests", i)
+			t.Errorf("the upstream was ejected after %d failed requests, want 3", i)
 		}
 		if _, _, err := send(t, g, http.MethodPost, "x"); err == nil {
-			t.Error("it answered")
+			t.Error("the request to the failing upstream succeeded, want an error")
 		}
 	}
 
 	if got, _, err := send(t, g, http.MethodPost, "x"); got != "good x" {
-		t.Errorf("%q %v", got, err)
+		t.Errorf("response after the ejection = %q, error %v; want \"good x\"", got, err)
 	}
 }
 
@@ -317,12 +318,12 @@ func TestAClientThatLeavesIsNotTheUpstreamsFault(t *testing.T) {
 		}
 		go func() { <-began; cancel() }()
 		if _, _, err := g.Do(r, g.Pick()); !errors.Is(err, context.Canceled) {
-			t.Error(err)
+			t.Errorf("Do: got error %v, want context.Canceled", err)
 		}
 	}
 
 	if !g.Upstreams()[0].Healthy() {
-		t.Error("the upstream is left out")
+		t.Error("the upstream was ejected after canceled requests, want it healthy")
 	}
 }
 
@@ -343,7 +344,7 @@ func TestTheLessLoadedUpstreamIsPicked(t *testing.T) {
 
 	for range 50 {
 		if g.Pick() == busy {
-			t.Fatal("the busy one was picked")
+			t.Fatal("Pick returned the busy upstream, want the idle one")
 		}
 	}
 
@@ -353,7 +354,7 @@ func TestTheLessLoadedUpstreamIsPicked(t *testing.T) {
 			return
 		}
 	}
-	t.Error("it is never picked again")
+	t.Error("the upstream was never picked again after its request finished")
 }
 
 func TestWeights(t *testing.T) {
@@ -370,7 +371,7 @@ func TestWeights(t *testing.T) {
 	}
 
 	if count < 8700 || count > 9300 {
-		t.Errorf("%d of 10000, not about 9000", count)
+		t.Errorf("the upstream with weight 9 was picked %d of 10000 times, want 8700 to 9300", count)
 	}
 }
 
@@ -383,17 +384,17 @@ func TestATCPConnectionFindsAnUpstreamThatCanBeReached(t *testing.T) {
 	for range 3 {
 		c, u, err := g.Dial(t.Context(), g.Pick())
 		if err != nil || u != g.Upstreams()[1] {
-			t.Fatalf("%v", err)
+			t.Fatalf("Dial: got error %v, want a connection to the second upstream", err)
 		}
 		c.Close()
 		u.Done()
 	}
 	if g.Upstreams()[0].Healthy() {
-		t.Error("the dead one is not left out")
+		t.Error("the unreachable upstream is still healthy, want it ejected")
 	}
 
 	g = newPool(t).Group("eu", []upstream.Member{member(tcp(dead), "")})
 	if _, _, err := g.Dial(t.Context(), g.Pick()); !errors.As(err, new(*upstream.DialError)) {
-		t.Errorf("%v", err)
+		t.Errorf("Dial with only an unreachable upstream: got error %v, want a DialError", err)
 	}
 }

@@ -16,9 +16,9 @@ import (
 func TestAServerSeesNoConnectionOfAProbe(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat("/proc/sys/net/ipv4/tcp_synack_retries"); err != nil {
-		t.Skip("this is a sandbox with a network stack of its own")
+		t.Skip("this sandbox has its own network stack")
 	}
-	waittest.Eventually(t, "that the system can hide a handshake", func() bool {
+	waittest.Eventually(t, "the system supports half-open probes", func() bool {
 		return upstream.HalfOpenWorks(t.Context())
 	})
 
@@ -27,14 +27,14 @@ func TestAServerSeesNoConnectionOfAProbe(t *testing.T) {
 	g := newPool(t).Group("", []upstream.Member{m})
 	u := g.Upstreams()[0]
 	if _, _, err := g.Dial(t.Context(), u); err == nil {
-		t.Fatal("it takes connections")
+		t.Fatal("Dial to a closed port succeeded, want an error")
 	}
 
 	accepted := countConnections(t, open())
 	rounds := probing(t, quickly, 1, g)
 	awaitFailure(t, u, "")
 	// If the machine pauses for 200 ms during a probe, the server sees that probe.
-	waittest.Eventually(t, "that the server has seen at most every tenth probe", func() bool {
+	waittest.Eventually(t, "20 probes have run and the server has seen at most a tenth of them", func() bool {
 		probes := rounds.Load() / 4
 		return probes >= 20 && accepted.Load() <= probes/10
 	})
@@ -43,7 +43,7 @@ func TestAServerSeesNoConnectionOfAProbe(t *testing.T) {
 func TestServerSeesNoConnectionOfOtherChecks(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat("/proc/sys/net/ipv4/tcp_synack_retries"); err != nil {
-		t.Skip("this is a sandbox with a network stack of its own")
+		t.Skip("this sandbox has its own network stack")
 	}
 
 	for name, check := range map[string]func(*upstream.Pool, upstream.Member) bool{
@@ -70,7 +70,7 @@ func TestServerSeesNoConnectionOfOtherChecks(t *testing.T) {
 		dns.Set("127.0.0.1")
 		pool.AssumeHalfOpen(true)
 		if check(pool, m) {
-			t.Errorf("%s passes for a closed port", name)
+			t.Errorf("check %q passed for a closed port, want it to fail", name)
 		}
 
 		accepted := countConnections(t, open())
@@ -78,7 +78,7 @@ func TestServerSeesNoConnectionOfOtherChecks(t *testing.T) {
 		checks := int64(0)
 		waittest.Eventually(t, "that the server sees at most every tenth check of "+name, func() bool {
 			if !check(pool, m) {
-				t.Fatalf("%s fails for an open port", name)
+				t.Fatalf("check %q failed for an open port, want it to pass", name)
 			}
 			checks++
 			return checks >= 20 && accepted.Load() <= checks/10
@@ -99,7 +99,7 @@ func TestDatabaseIsNotCheckedIfItWouldSeeTheCheck(t *testing.T) {
 	pool.Check(t.Context(), []*upstream.Group{g})
 
 	if !g.Fixed()[0].Healthy() {
-		t.Error("it was checked")
+		t.Error("the database on a closed port is unhealthy, want it unchecked without half-open probes")
 	}
 }
 

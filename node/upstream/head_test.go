@@ -38,10 +38,10 @@ func FuzzAppendHead(f *testing.F) {
 
 		var want bytes.Buffer
 		if err := r.Write(&want); err != nil {
-			t.Fatalf("wrote %q, which Request.Write refuses: %v", head, err)
+			t.Fatalf("appendHead wrote %q for a request that Request.Write refuses: %v", head, err)
 		}
 		if got, want := byName(string(head)), byName(want.String()); !slices.Equal(got, want) {
-			t.Errorf("got %q, want %q", got, want)
+			t.Errorf("appendHead = %q, want the lines from Request.Write: %q", got, want)
 		}
 	})
 }
@@ -63,6 +63,6 @@ func TestAppendHeadWritesAUsualRequest(t *testing.T) {
 	r := &http.Request{Method: http.MethodGet, URL: &url.URL{Host: "app:80", Opaque: "/a%2Fb", RawQuery: "q=1"},
 		Header: http.Header{"User-Agent": nil, "Accept": {"*/*"}}}
 	if got, want := string(appendHead(nil, r)), "GET /a%2Fb?q=1 HTTP/1.1\r\nHost: app:80\r\nAccept: */*\r\n\r\n"; got != want {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("appendHead = %q, want %q", got, want)
 	}
 }

@@ -59,13 +59,13 @@ func TestOutageWarnsWithoutEjecting(t *testing.T) {
 
 		userAsks(t, g)
 		if f := u.Trouble(); f.Err != nil {
-			t.Errorf("the word of one user is enough: %v", f.Err)
+			t.Errorf("Trouble after one failed user request = %v, want none until a check confirms it", f.Err)
 		}
 
 		probing(t, quickly, 1, g)
 		awaitTrouble(t, u, want)
 		if !u.Healthy() || u.Answering() {
-			t.Errorf("%d: it gets requests: %t; it counts as answering: %t", head, u.Healthy(), u.Answering())
+			t.Errorf("check status %d: Healthy = %t, Answering = %t; want true and false", head, u.Healthy(), u.Answering())
 		}
 
 		app.head.Store(http.StatusNotFound)
@@ -89,7 +89,7 @@ func TestAbandonedRequestTriggersACheck(t *testing.T) {
 	r, _ := http.NewRequestWithContext(user, http.MethodGet, "http://example.com/", nil)
 	if res, _, err := g.Do(r, g.Pick()); err == nil {
 		res.Body.Close()
-		t.Fatal("it has answered")
+		t.Fatal("the canceled request got a response, want an error")
 	}
 
 	probing(t, quickly, 1, g)
@@ -108,7 +108,7 @@ func TestServedUserEndsTheWarning(t *testing.T) {
 
 	userAsks(t, g)
 	if f := u.Trouble(); f.Err != nil {
-		t.Error(f.Err)
+		t.Errorf("Trouble after a successful user request = %v, want none", f.Err)
 	}
 }
 
@@ -120,15 +120,15 @@ func TestOnePathThatFailsCostsOneRequest(t *testing.T) {
 		userAsks(t, g)
 
 		rounds := probing(t, quickly, 1, g)
-		waittest.Eventually(t, "the node's request", func() bool { return app.asked.Load() > 0 })
-		waittest.Eventually(t, "rounds without a request", func() bool {
+		waittest.Eventually(t, "the node has sent its check", func() bool { return app.asked.Load() > 0 })
+		waittest.Eventually(t, "ten probe rounds have passed without another check", func() bool {
 			asked, later := app.asked.Load(), rounds.Load()+10
-			waittest.Eventually(t, "ten rounds", func() bool { return rounds.Load() > later })
+			waittest.Eventually(t, "ten more probe rounds have passed", func() bool { return rounds.Load() > later })
 			return app.asked.Load() == asked
 		})
 
 		if f := g.Upstreams()[0].Trouble(); f.Err != nil {
-			t.Error(f.Err)
+			t.Errorf("Trouble after a successful check = %v, want none", f.Err)
 		}
 	}
 }
@@ -140,7 +140,7 @@ func TestPortWithoutTLSIsNamed(t *testing.T) {
 
 	_, err := newPool(t).Try(t.Context(), member(strings.Replace(s.URL, "http", "https", 1), "").Config, "")
 	if !errors.As(err, new(tls.RecordHeaderError)) || !strings.HasSuffix(err.Error(), "it may expect http:// instead") {
-		t.Errorf("got %v", err)
+		t.Errorf("Try: got error %v, want a RecordHeaderError that suggests http://", err)
 	}
 }
 
@@ -154,7 +154,7 @@ func TestAPortThatExpectsTLSIsNamed(t *testing.T) {
 	for _, scheme := range []string{"http", "h2c"} {
 		pool, m := newPool(t), member(strings.Replace(s.URL, "https", scheme, 1), "")
 		if _, err := pool.Try(t.Context(), m.Config, ""); !errors.Is(err, upstream.ErrExpectsTLS) {
-			t.Errorf("%s: %v", scheme, err)
+			t.Errorf("Try with %s: got error %v, want ErrExpectsTLS", scheme, err)
 		}
 
 		g := pool.Group("", []upstream.Member{m})
@@ -174,9 +174,9 @@ func TestPassiveUpstreamMayTurnOffBeforeItsCheck(t *testing.T) {
 
 	u.Doubt()
 	rounds := probing(t, quickly, 1, g)
-	waittest.Eventually(t, "50 rounds", func() bool { return rounds.Load() > 50 })
+	waittest.Eventually(t, "50 probe rounds have passed", func() bool { return rounds.Load() > 50 })
 
 	if f := u.Trouble(); f.Err != nil {
-		t.Error(f.Err)
+		t.Errorf("Trouble of the stopped passive upstream = %v, want none", f.Err)
 	}
 }

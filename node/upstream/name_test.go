@@ -91,17 +91,17 @@ func TestAllAddressesOfANameGetRequests(t *testing.T) {
 				for range 100 {
 					answer, _, err := send(t, g, http.MethodGet, "")
 					if err != nil {
-						t.Fatalf("%s: %v", what, err)
+						t.Fatalf("%s: request failed: %v", what, err)
 					}
 					got[answer]++
 				}
 				for _, address := range want {
 					if got[address] < 10 {
-						t.Errorf("%s: %v", what, got)
+						t.Errorf("%s: requests by address = %v, want at least 10 for %s", what, got, address)
 					}
 				}
 				if len(got) != len(want) {
-					t.Errorf("%s: %v, want only %v", what, got, want)
+					t.Errorf("%s: requests by address = %v, want only %v", what, got, want)
 				}
 			}
 
@@ -119,7 +119,7 @@ func TestAllAddressesOfANameGetRequests(t *testing.T) {
 			all[1].Close()
 			see("one address refuses", "127.0.0.3")
 			if !g.Upstreams()[0].Healthy() {
-				t.Error("the name is left out, although one address answers")
+				t.Error("the upstream was ejected although one of its addresses responds")
 			}
 
 			all[2].Close()
@@ -138,10 +138,10 @@ func TestANameWithTwoKindsOfAddresses(t *testing.T) {
 	g := pool.Group("", []upstream.Member{member("http://app.example.com:"+port, "")})
 	for range 20 {
 		if got, _, err := send(t, g, http.MethodPost, "x"); got != "127.0.0.1" {
-			t.Fatalf("%q %v", got, err)
+			t.Fatalf("response = %q, error %v; want it from 127.0.0.1", got, err)
 		}
 		if !g.Pick().Healthy() {
-			t.Fatal("an address on which nobody listens is used")
+			t.Fatal("Pick returned an unhealthy address, want the IPv4 address")
 		}
 	}
 }
@@ -153,13 +153,13 @@ func TestNamesAreLookedUpOnlyForRequests(t *testing.T) {
 	g := pool.Group("", []upstream.Member{member("http://app.example.com", "")})
 	pool.Check(t.Context(), []*upstream.Group{g})
 	if n := dns.Asked(); n != 0 {
-		t.Errorf("%d lookups without a request", n)
+		t.Errorf("DNS lookups without a request = %d, want 0", n)
 	}
 
 	dns.Set()
 	_, _, err := send(t, g, http.MethodGet, "")
 	if f := g.Upstreams()[0].Failure(); err == nil || f.Err == nil || !strings.Contains(f.Err.Error(), "no such host") {
-		t.Errorf("%v; %v", err, f.Err)
+		t.Errorf("request error %v, upstream failure %v; want an error and \"no such host\"", err, f.Err)
 	}
 }
 
@@ -186,12 +186,12 @@ func TestNodesAgreeOnTheIDOfAnAddress(t *testing.T) {
 		}
 		found := groups[1].Find(t.Context(), groups[0].ID(u))
 		if found == nil {
-			t.Fatalf("the other node does not find %s", want)
+			t.Fatalf("the other node did not find the address %s by its ID", want)
 		}
 
 		res, found, err := groups[1].Do(r, found)
 		if got := see(res, err); got.Body != want {
-			t.Errorf("%q, not %q", got.Body, want)
+			t.Errorf("the other node reached %q, want the same address %q", got.Body, want)
 		}
 		found.Done()
 	}
@@ -221,15 +221,15 @@ func TestFollowStaysWithAName(t *testing.T) {
 		chosen[g.ID(g.Follow(t.Context(), id))] = true
 	}
 	if len(chosen) != 1 || chosen[""] || chosen[id] {
-		t.Errorf("after %s, nodes choose %v", id, chosen)
+		t.Errorf("after %s disappeared, nodes chose %v; want the same new address on all", id, chosen)
 	}
 
 	if groupOf("other.example.com").Follow(t.Context(), id) != nil {
-		t.Error("it follows to another name")
+		t.Error("Follow returned an address of another name, want nil")
 	}
 
 	dns.Set("127.0.0.3", "127.0.0.2", "127.0.0.1")
 	if g := groupOf("app.example.com"); g.ID(g.Follow(t.Context(), id)) != id {
-		t.Error("it leaves an address that the name still has")
+		t.Error("Follow moved away from an address that the name still has")
 	}
 }

@@ -165,7 +165,8 @@ func TestServFailDropsOnlyStoppedReplica(t *testing.T) {
 		app.wantReached("while one replica keeps running", true)
 	}
 	if got := app.group.Upstreams()[0].Addresses(t.Context()); len(got) != 1 || replica.requests.Load() != 0 {
-		t.Errorf("addresses = %v, and the stopped replica's address got %d requests", got, replica.requests.Load())
+		t.Errorf("addresses = %v, and the stopped replica's address got %d requests; want 1 address and no requests",
+			got, replica.requests.Load())
 	}
 }
 

@@ -125,11 +125,11 @@ func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 			}
 
 			if diff := cmp.Diff(want[0], got[0]); diff != "" {
-				t.Errorf("first answer (-http.Transport +ours):\n%s", diff)
+				t.Errorf("first response differs (-http.Transport +ours):\n%s", diff)
 			}
 			// The second request may be another user's. It may use the same connection or a new one.
 			if strings.Contains(got[1].Body, "evil") {
-				t.Errorf("the second answer is %+v", got[1])
+				t.Errorf("second response = %+v, want none of the first response's surplus bytes", got[1])
 			}
 		})
 	}
@@ -176,7 +176,7 @@ func testConnectionsAreUsedAgain(t *testing.T, w wire) {
 			}
 
 			if got := connections.Load(); got != tc.want {
-				t.Errorf("%d connections, want %d", got, tc.want)
+				t.Errorf("connections = %d, want %d", got, tc.want)
 			}
 		})
 	}
@@ -191,7 +191,7 @@ func testAnAnswerMayNotTakeTooLong(t *testing.T, w wire) {
 	g := newPool(t).Group("", []upstream.Member{m})
 	var timeout net.Error
 	if _, _, err := send(t, g, http.MethodGet, ""); !errors.As(err, &timeout) || !timeout.Timeout() {
-		t.Errorf("%v", err)
+		t.Errorf("request: got error %v, want a timeout", err)
 	}
 }
 
@@ -232,7 +232,7 @@ func testAConnectionThatClosesWhileTheClientSendsIsNotUsed(t *testing.T, w wire)
 
 	res, u, err := g.Do(r, g.Pick())
 	if got := see(res, err); got.Body != "second" {
-		t.Fatalf("%+v: %v", got, err)
+		t.Fatalf("response = %+v, error %v; want the body \"second\"", got, err)
 	}
 	u.Done()
 }

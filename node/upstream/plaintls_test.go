@@ -207,7 +207,7 @@ func TestUnsolicitedBytesNeverBecomeAResponse(t *testing.T) {
 		}
 
 		if n := connections.Load(); n < requests/2 || n > requests*9/10 {
-			t.Errorf("%d connections for %d requests, want a new one after each of about 80 %%", n, requests)
+			t.Errorf("%d connections for %d requests, want a new connection after about 80 %% of them", n, requests)
 		}
 	})
 }
@@ -277,14 +277,14 @@ func TestSessionTicketsAndKeyUpdatesKeepTheConnection(t *testing.T) {
 
 	for i := range 3 {
 		if got, _, err := send(t, g, http.MethodPost, fmt.Sprint(i)); err != nil || got != fmt.Sprint(i) {
-			t.Fatalf("request %d got %q, %v", i, got, err)
+			t.Fatalf("request %d: response %q, error %v; want its own body", i, got, err)
 		}
 		<-done
 		<-time.After(30 * time.Millisecond) // the request's short deadline passes
 	}
 
 	if n := connections.Load(); n != 1 {
-		t.Errorf("%d connections, want 1", n)
+		t.Errorf("connections = %d, want 1", n)
 	}
 }
 
@@ -337,7 +337,7 @@ func TestApplicationThatChoosesHTTP2NeedsOneConnection(t *testing.T) {
 	}
 
 	if n := connections.Load(); n != 1 {
-		t.Errorf("%d connections, want 1", n)
+		t.Errorf("connections = %d, want 1", n)
 	}
 }
 
@@ -379,7 +379,7 @@ func TestRequestWithIdempotencyKeyIsRepeatedOverTLS(t *testing.T) {
 		r.Header.Set("Idempotency-Key", fmt.Sprint(i))
 		res, _, err := g.Do(r, g.Pick())
 		if got := see(res, err); got.Body != "done" {
-			t.Errorf("request %d: %+v, %v", i, got, err)
+			t.Errorf("request %d: response %+v, error %v; want the body \"done\"", i, got, err)
 		}
 	}
 }
@@ -405,7 +405,7 @@ func TestIdleConnectionAnswersCloseNotify(t *testing.T) {
 	got, _, err := send(t, w.group(t, url), http.MethodGet, "")
 	close(shutDown)
 	if got != "done" {
-		t.Fatalf("response = %q, %v", got, err)
+		t.Fatalf("response = %q, error %v; want \"done\"", got, err)
 	}
 
 	if err := <-answered; !errors.Is(err, io.EOF) {

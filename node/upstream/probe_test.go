@@ -65,7 +65,7 @@ func TestAnUpstreamFailsAndRecoversWithoutRequests(t *testing.T) {
 		t.Cleanup(func() { l.Close() })
 		awaitFailure(t, u, "")
 		if u.Answering() {
-			t.Error("a handshake counts as an answer")
+			t.Error("Answering = true after only a TCP handshake, want false")
 		}
 	}
 }
@@ -74,7 +74,7 @@ func TestAProbeVerifiesTheCertificateAndSendsNoRequest(t *testing.T) {
 	t.Parallel()
 	var handshakes atomic.Int64
 	s := httptest.NewUnstartedServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
-		t.Error("a request")
+		t.Error("the probe sent an HTTP request, want only a TLS handshake")
 	}))
 	s.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelInfo)
 	s.Config.ConnState = func(c net.Conn, state http.ConnState) {
@@ -93,9 +93,9 @@ func TestAProbeVerifiesTheCertificateAndSendsNoRequest(t *testing.T) {
 
 	probing(t, upstream.Prober{Every: 10 * time.Millisecond}, 1, g)
 	awaitFailure(t, g.Upstreams()[1], "not other.test")
-	waittest.Eventually(t, "two probes of the right one", func() bool { return handshakes.Load() > 1 })
+	waittest.Eventually(t, "the upstream with the right name has been probed twice", func() bool { return handshakes.Load() > 1 })
 	if !g.Upstreams()[0].Healthy() {
-		t.Error(g.Upstreams()[0].Failure())
+		t.Errorf("the upstream with the right name failed with %v, want it healthy", g.Upstreams()[0].Failure())
 	}
 }
 
@@ -117,13 +117,13 @@ func TestOnlyAnAnswerClearsAnUpstreamThatTookConnections(t *testing.T) {
 	g := newPool(t).Group("", []upstream.Member{member(s.URL, "")})
 	u := g.Upstreams()[0]
 	if _, _, err := send(t, g, http.MethodPost, "once"); err == nil {
-		t.Fatal("it has answered")
+		t.Fatal("the request to the broken upstream succeeded, want an error")
 	}
 
 	probing(t, quickly, 1, g)
-	waittest.Eventually(t, "three requests of the node", func() bool { return asked.Load() >= 3 })
+	waittest.Eventually(t, "the node has sent three checks", func() bool { return asked.Load() >= 3 })
 	if u.Healthy() {
-		t.Error("it counts as healthy, because it accepts connections")
+		t.Error("the upstream is healthy although it only accepts connections, want it unhealthy")
 	}
 
 	repaired.Store(true)
@@ -139,13 +139,13 @@ func TestAPassiveUpstreamIsProbedOnlyAfterARequestHasFailed(t *testing.T) {
 	u := g.Upstreams()[0]
 
 	rounds := probing(t, quickly, 1, g)
-	waittest.Eventually(t, "many rounds", func() bool { return rounds.Load() > 20 })
+	waittest.Eventually(t, "20 probe rounds have passed", func() bool { return rounds.Load() > 20 })
 	if !u.Healthy() {
-		t.Fatal("it was probed")
+		t.Fatal("the passive upstream is unhealthy before any request, want it not probed")
 	}
 
 	if _, _, err := send(t, g, http.MethodGet, ""); err == nil || u.Healthy() {
-		t.Fatalf("a request has not failed: %v", err)
+		t.Fatalf("request to the closed port: got error %v, want an error and the upstream unhealthy", err)
 	}
 
 	defer open().Close()
@@ -191,14 +191,14 @@ func TestProbesFindAFailureWithin25SecondsAndItsEndWithin10(t *testing.T) {
 			time.Sleep(25 * time.Second)
 			for _, g := range groups {
 				if u := g.Upstreams()[0]; u.Healthy() || u.Failure().Err == nil {
-					t.Fatal("the failure is not known")
+					t.Fatal("the upstream is still healthy 25s after its node failed")
 				}
 			}
 
 			far.down.Store(nil)
 			time.Sleep(10 * time.Second)
 			if u := groups[0].Upstreams()[0]; !u.Healthy() || u.Failure().Err != nil {
-				t.Fatalf("after the repair: %v", u.Failure())
+				t.Fatalf("10s after the node recovered: failure = %v, want none", u.Failure())
 			}
 		}
 	})

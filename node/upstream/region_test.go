@@ -198,7 +198,7 @@ func (f *fleet) post(g *upstream.Group, first *upstream.Upstream, kind string) (
 	began, before := time.Now(), f.served.Load()
 	res, u, err := g.Do(r, first)
 	if err != nil {
-		f.t.Fatalf("after %s: %v", time.Since(began), err)
+		f.t.Fatalf("request failed after %s: %v", time.Since(began), err)
 	}
 	defer u.Done()
 	defer res.Body.Close()
@@ -207,7 +207,7 @@ func (f *fleet) post(g *upstream.Group, first *upstream.Upstream, kind string) (
 	took = time.Since(began)
 	synctest.Wait()
 	if n := f.served.Load() - before; n != 1 || string(body) != "order" {
-		f.t.Fatalf("served %d times, with the body %q", n, body)
+		f.t.Fatalf("the request was served %d times with the body %q, want once with \"order\"", n, body)
 	}
 	return strings.TrimPrefix(u.Name, upstream.NodeURL), took
 }
@@ -259,12 +259,12 @@ func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
 
 				for i := range 20 {
 					if _, took := f.post(g, g.Pick(), kind); took > tc.most {
-						t.Fatalf("request %d took %s", i, took)
+						t.Fatalf("request %d took %s, want at most %s", i, took, tc.most)
 					}
 					advance(7 * time.Second)
 				}
 				if n := f.takeDials(old...); tc.silent && n > 0 {
-					t.Errorf("%d attempts to connect to silent proxies", n)
+					t.Errorf("dials to silent proxies = %d, want 0", n)
 				}
 			})
 		}
@@ -292,7 +292,7 @@ func TestABurstOfRequestsIsServed(t *testing.T) {
 			wg.Wait()
 
 			if n := f.served.Load(); n != 200 {
-				t.Errorf("%d of 200 were served", n)
+				t.Errorf("requests served = %d, want 200", n)
 			}
 		})
 	}
@@ -306,7 +306,7 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 		first := g.Upstreams()[0]
 		f.setVanished(true, both[0])
 		if by, took := f.post(g, first, "a short body"); by != "p1" || took != 350*time.Millisecond {
-			t.Errorf("by %s, after %s", by, took)
+			t.Errorf("served by %s after %s, want p1 after 350ms", by, took)
 		}
 
 		f.setVanished(false, both[0])
@@ -321,14 +321,14 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 		for _, pause := range []time.Duration{0, time.Hour} {
 			advance(pause)
 			if picked() {
-				t.Errorf("it gets requests after %s", pause)
+				t.Errorf("the failed proxy is picked after %s without a probe, want it ejected", pause)
 			}
 		}
 
 		probing(t, upstream.Prober{}, 1, g)
 		advance(11 * time.Second)
 		if !picked() {
-			t.Error("it gets no requests after a probe")
+			t.Error("the recovered proxy is not picked after a probe, want it picked")
 		}
 	})
 
@@ -338,13 +338,13 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 		f.setVanished(true, all...)
 		r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil)
 		if _, _, err := g.Do(r, g.Pick()); !upstream.NoNode(err) {
-			t.Fatal(err)
+			t.Fatalf("Do with all proxies vanished: got error %v, want a NoNode error", err)
 		}
 
 		advance(10 * time.Second)
 		f.setVanished(false, all[49])
 		if by, took := f.post(g, g.Pick(), "a short body"); by != "p49" || took >= time.Second {
-			t.Errorf("by %s, after %s", by, took)
+			t.Errorf("served by %s after %s, want p49 in less than 1s", by, took)
 		}
 	})
 
@@ -354,7 +354,7 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 		f.setVanished(true, all[1:]...)
 		for _, most := range []time.Duration{600 * time.Millisecond, 0, 0} {
 			if by, took := f.post(g, g.Find(t.Context(), "us "), "a short body"); by != "p0" || took > most {
-				t.Errorf("by %s, after %s", by, took)
+				t.Errorf("served by %s after %s, want p0 within %s", by, took, most)
 			}
 			advance(time.Minute)
 		}
@@ -366,7 +366,7 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 				f.region("ap", proxies("ap", 1, false)...))
 			f.slow = "us0"
 			if by, _ := f.post(g, g.Find(t.Context(), "us "), "a short body"); by != want {
-				t.Errorf("by %s", by)
+				t.Errorf("served by %s, want %s", by, want)
 			}
 		})
 	}
@@ -381,7 +381,7 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 			advance(time.Minute)
 		}
 		if n := f.takeDials(all...); n != 1 {
-			t.Errorf("%d connections for one tunnel", n)
+			t.Errorf("dials for one tunnel = %d, want 1", n)
 		}
 	})
 }
@@ -399,7 +399,7 @@ func TestRoutesFollowTheProxiesOfARegion(t *testing.T) {
 				names = append(names, strings.TrimPrefix(u.Name, upstream.NodeURL))
 			}
 			if got := strings.Join(names, " "); got != want {
-				t.Errorf("upstreams %q, want %q", got, want)
+				t.Errorf("upstreams = %q, want %q", got, want)
 			}
 		}
 
@@ -414,7 +414,7 @@ func TestRoutesFollowTheProxiesOfARegion(t *testing.T) {
 		expect(wiki, "p0 p1 p2")
 		f.post(wiki, wiki.Upstreams()[0], "a short body")
 		if n := f.takeDials(all...); n != 1 {
-			t.Errorf("%d connections to a proxy that has stayed", n)
+			t.Errorf("dials to the proxy that stayed in the region = %d, want 1", n)
 		}
 
 		var once []string
@@ -422,7 +422,7 @@ func TestRoutesFollowTheProxiesOfARegion(t *testing.T) {
 			once = append(once, route+" "+u.Name)
 		}
 		if got := strings.Join(once, ", "); got != "app node://p0, app node://p1, wiki node://p2" {
-			t.Error(got)
+			t.Errorf("Proxies = %s, want each proxy once: p0 and p1 for app, p2 for wiki", got)
 		}
 
 		us.Set(all[2:])

@@ -48,7 +48,8 @@ func TestTheDialOfANodeKnowsAProbe(t *testing.T) {
 		prober.Run(ctx)
 
 		if nodes.probes.Load() == 0 || nodes.others.Load() != 0 {
-			t.Errorf("%d probes, %d other connections", nodes.probes.Load(), nodes.others.Load())
+			t.Errorf("%d dials marked as probes and %d unmarked, want at least 1 and 0",
+				nodes.probes.Load(), nodes.others.Load())
 		}
 	})
 }

@@ -27,7 +27,7 @@ func TestOutageOfSearchDomainKeepsAddresses(t *testing.T) {
 			t.Skip("needs permission to chroot")
 		}
 		if err != nil {
-			t.Fatalf("%v\n%s", err, out)
+			t.Fatalf("the child process failed: %v\n%s", err, out)
 		}
 		return
 	}

@@ -85,7 +85,7 @@ func TestKindsOfUpstreams(t *testing.T) {
 			got, _, err := send(t, pool.Group("", []upstream.Member{{Config: tc.Config}}), http.MethodGet, "")
 			if tc.failure == "" && (err != nil || got != tc.want) ||
 				tc.failure != "" && (err == nil || !strings.Contains(err.Error(), tc.failure)) {
-				t.Errorf("%q, want %q; error %v, want %q", got, tc.want, err, tc.failure)
+				t.Errorf("response = %q, want %q; got error %v, want %q (empty means no error)", got, tc.want, err, tc.failure)
 			}
 		})
 	}
@@ -130,12 +130,12 @@ func TestGRPCCallsMayWaitForTheirAnswer(t *testing.T) {
 
 	<-called
 	if got, _, err := send(t, g, http.MethodGet, ""); err == nil {
-		t.Errorf("another request may wait, too: %q", got)
+		t.Errorf("a plain request returned %q, want it to time out", got)
 	}
 
 	close(event)
 	if got := <-answered; got != "HTTP/2.0" {
-		t.Error(got)
+		t.Errorf("gRPC response = %q, want \"HTTP/2.0\"", got)
 	}
 }
 
@@ -174,6 +174,6 @@ func TestWebSocketsReachASocket(t *testing.T) {
 	defer res.Body.Close()
 
 	if got, _ := io.ReadAll(res.Body); string(got) != "hello" || res.StatusCode != http.StatusSwitchingProtocols {
-		t.Errorf("%d %q", res.StatusCode, got)
+		t.Errorf("status %d, body %q; want 101 and \"hello\"", res.StatusCode, got)
 	}
 }

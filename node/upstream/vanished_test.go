@@ -107,7 +107,7 @@ func (app *namedApp) reach(ctx context.Context, u *upstream.Upstream) error {
 func (app *namedApp) wantReached(when string, want bool) {
 	app.t.Helper()
 	if err := app.reach(app.t.Context(), app.group.Pick()); (err == nil) != want {
-		app.t.Fatalf("%s: want to reach the application: %t, got error %v", when, want, err)
+		app.t.Fatalf("%s: want the application reachable = %t, got error %v", when, want, err)
 	}
 }
 
@@ -133,24 +133,25 @@ func TestVanishedNameLosesItsAddresses(t *testing.T) {
 			before := app.requests.Load()
 			app.checkAfter(1, 5)
 			if err := u.Failure().Err; strings.Contains(fmt.Sprint(err), "no such host") == c.Passive {
-				t.Errorf("before any request has failed, the reported failure is %v", err)
+				t.Errorf("failure reported before any request failed = %v, want \"no such host\" unless the upstream is passive",
+					err)
 			}
 			app.wantReached("after 30 s", false)
 			if err := app.reach(t.Context(), pickedEarlier); !upstream.Unreached(err) {
-				t.Errorf("a request that had already picked the address: %v", err)
+				t.Errorf("request that had already picked the address: got error %v, want an Unreached error", err)
 			}
 
 			app.dns.Fail()
 			app.checkAfter(5)
 			app.wantReached("during a later resolver outage", false)
 			if got := app.requests.Load() - before; got != 0 {
-				t.Errorf("the old address got %d requests", got)
+				t.Errorf("requests to the dropped address = %d, want 0", got)
 			}
 
 			app.dns.Set(app.ip)
 			app.wantReached("when the name is back", true)
 			if err := u.Failure().Err; err != nil {
-				t.Errorf("the failure is still reported: %v", err)
+				t.Errorf("failure after the name resolved again = %v, want none", err)
 			}
 		})
 	}

@@ -43,7 +43,7 @@ func TestFilesWithoutAVersionAreRead(t *testing.T) {
 	userFiles(t, map[string]string{"login.json": oldSignIn, "tokens.json": oldTokens})
 	token, err := userclient.Client{Timeout: time.Minute}.Token(t.Context(), "127.0.0.1:1")
 	if token != "t" || err != nil {
-		t.Errorf("token %q, %v", token, err)
+		t.Errorf("Token = %q, error %v; want \"t\"", token, err)
 	}
 }
 
@@ -55,7 +55,7 @@ func TestNewerFilesAreLeftAlone(t *testing.T) {
 
 		c := userclient.Client{Timeout: time.Minute}
 		_, errToken := c.Token(t.Context(), "127.0.0.1:1")
-		_, errSignIn := c.SignIn(t.Context(), "127.0.0.1:1", func(string) { t.Fatal("the sign-in has begun") })
+		_, errSignIn := c.SignIn(t.Context(), "127.0.0.1:1", func(string) { t.Fatal("SignIn opened the browser, want it to fail first") })
 		_, errElsewhere := c.SignInElsewhere(t.Context(), "127.0.0.1:1", func(string) (string, error) {
 			return "", errors.New("the sign-in has begun")
 		})
@@ -63,13 +63,13 @@ func TestNewerFilesAreLeftAlone(t *testing.T) {
 		for _, err := range []error{errToken, errSignIn, errElsewhere, c.SignOut(t.Context()),
 			userclient.Application{}.HasCredential()} {
 			if !errors.Is(err, fileformat.ErrNewer) {
-				t.Errorf("%s: %v, want that it is newer", newer, err)
+				t.Errorf("with a newer %s: got error %v, want ErrNewer", newer, err)
 			}
 		}
 
 		for name, want := range files {
 			if got, err := os.ReadFile(filepath.Join(dir, name)); err != nil || string(got) != want {
-				t.Errorf("%s has become %s, %v", name, got, err)
+				t.Errorf("%s changed to %s (read error %v), want it unchanged", name, got, err)
 			}
 		}
 	}

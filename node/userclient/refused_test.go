@@ -20,11 +20,11 @@ func TestRefusedSignInStopsWaiting(t *testing.T) {
 			}
 			resp.Body.Close()
 			if resp.StatusCode != want {
-				t.Fatalf("state %s: got %s, want %d", state, resp.Status, want)
+				t.Fatalf("callback with state %s: status %s, want %d", state, resp.Status, want)
 			}
 		}
 	})
 	if !fault.Is(err, fault.Denied) {
-		t.Errorf("got %v, want a refusal", err)
+		t.Errorf("ListenForCode: got error %v, want Denied", err)
 	}
 }

@@ -22,7 +22,7 @@ func TestOnlyTheBrowserThatWasSentBringsACode(t *testing.T) {
 		defer cancel()
 		u, err := url.Parse(address)
 		if err != nil || u.Host != "billing.example.com" {
-			t.Errorf("%s: %v", address, err)
+			t.Errorf("sign-in URL = %s (parse error %v), want the host billing.example.com", address, err)
 			return
 		}
 
@@ -48,12 +48,12 @@ func TestOnlyTheBrowserThatWasSentBringsACode(t *testing.T) {
 			}
 			resp.Body.Close()
 			if resp.StatusCode != http.StatusBadRequest {
-				t.Errorf("%s: %s", name, resp.Status)
+				t.Errorf("%s: callback status = %s, want 400", name, resp.Status)
 			}
 		}
 	})
 
 	if !errors.Is(err, context.Canceled) {
-		t.Errorf("signed in: %v", err)
+		t.Errorf("SignIn: got error %v, want context.Canceled because no callback was valid", err)
 	}
 }

@@ -91,10 +91,10 @@ func TestBuildersFilesAndMergedFilesAgree(t *testing.T) {
 		return index.Merge(w, files, func(file, _ int) bool { return file != 1 })
 	}))
 	if err != nil || len(merged.Parts) != 2 || merged.Parts[1].Name != "2" {
-		t.Fatalf("merged: %+v, %v", merged, err)
+		t.Fatalf("merged index = %+v, error %v; want the parts 0 and 2", merged, err)
 	}
 	if digests, err := merged.Digests(); err != nil || digests[1] != b.Digest() || digests[0] == digests[1] {
-		t.Errorf("digests: %x, %v", digests, err)
+		t.Errorf("Digests = %x, %v; want two different digests, the second equal to the builder's", digests, err)
 	}
 
 	for _, r := range []index.Range{index.Exactly("a2"), index.Exactly("a"), index.Prefix("b"), index.Prefix("b1\xff"),
@@ -103,7 +103,8 @@ func TestBuildersFilesAndMergedFilesAgree(t *testing.T) {
 		maps.DeleteFunc(want, func(term string, _ []uint32) bool { return !r.Has([]byte(term)) })
 		for i, idx := range []index.Index{b, files[2], merged} {
 			if got, err := found(idx, i/2, r); err != nil || !maps.EqualFunc(got, want, slices.Equal) {
-				t.Errorf("index %d has %d terms in %q, want %d: %v", i, len(got), r, len(want), err)
+				t.Errorf("index %d: scan returned %d terms for range %q, want %d terms with the expected rows; error: %v",
+					i, len(got), r, len(want), err)
 			}
 		}
 	}
@@ -146,7 +147,8 @@ func TestCountAmong(t *testing.T) {
 			err = errors.Join(err, scanErr)
 		}
 		if err != nil || !maps.Equal(got, want) {
-			t.Errorf("%T: the counts of %d terms are not those of %d: %v", idx, len(got), len(want), err)
+			t.Errorf("%T: CountAmong results for %d terms differ from the expected counts for %d terms; error: %v",
+				idx, len(got), len(want), err)
 		}
 	}
 }
@@ -175,7 +177,7 @@ func TestEveryChangedByteIsFound(t *testing.T) {
 		changed := bytes.Clone(file)
 		changed[i] ^= 4
 		if !errors.Is(readAll(changed), index.ErrDamaged) || !errors.Is(readAll(file[:i]), index.ErrDamaged) {
-			t.Fatalf("a change at byte %d of %d, or an end there, is not found", i, len(file))
+			t.Fatalf("file corrupted or truncated at byte %d of %d: want ErrDamaged in both cases", i, len(file))
 		}
 	}
 }
@@ -192,7 +194,7 @@ func FuzzFile(f *testing.F) {
 		file = append(binary.BigEndian.AppendUint32(file, uint32(len(footer))), "iapmidx1"...)
 
 		if err := readAll(file); err != nil && !errors.Is(err, index.ErrDamaged) {
-			t.Error(err)
+			t.Errorf("reading the file: got error %v, want nil or ErrDamaged", err)
 		}
 		if r, err := open(file); err == nil {
 			_, _ = found(r, 0, index.Prefix("a")) // must terminate without a panic

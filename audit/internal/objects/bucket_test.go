@@ -62,7 +62,7 @@ func TestBucketErrorsAreNotMissingObjects(t *testing.T) {
 		for _, err := range []error{listErr, readErr, b.Delete(t.Context(), "a")} {
 			if !fault.Is(err, fault.Unavailable) || errors.Is(err, fs.ErrNotExist) ||
 				!strings.Contains(err.Error(), c.want) || strings.Contains(err.Error(), "hunter2") {
-				t.Errorf("%s: %v, want %q", name, err, c.want)
+				t.Errorf("%s: got error %v, want Unavailable with %q, not ErrNotExist, and without the secret", name, err, c.want)
 			}
 		}
 	}
@@ -82,7 +82,8 @@ func TestBucketRetriesAndReturnsNoPartOfAListing(t *testing.T) {
 	}
 	storage.Fail(func(r *http.Request) bool { return r.URL.Query().Has("continuation-token") })
 	if got, err := b.List(t.Context(), ""); err == nil || got != nil {
-		t.Errorf("without the second page: %d objects, %v", len(got), err)
+		t.Errorf("List with a failing second page returned %d objects and error %v, want no objects and an error",
+			len(got), err)
 	}
 }
 
@@ -114,7 +115,7 @@ func TestBucketRefusesStrangeResponses(t *testing.T) {
 			_, readErr := readAt(t, b, objects.Object{Name: "a", Size: 10}, 0, 10)
 			for _, err := range []error{listErr, readErr} {
 				if err == nil || errors.Is(err, fs.ErrNotExist) || errors.Is(err, io.EOF) {
-					t.Errorf("got %v, want a failure", err)
+					t.Errorf("List or read: got error %v, want a failure other than ErrNotExist or EOF", err)
 				}
 			}
 		})
@@ -154,7 +155,8 @@ func TestCacheKeepsWhatWasReadLast(t *testing.T) {
 		before := storage.Requests()
 		got, err := readAt(t, cache, o, step.at, step.size)
 		if n := storage.Requests() - before; int(n) != step.requests || !bytes.Equal(got, content[step.at:][:step.size]) {
-			t.Errorf("step %d: %d bytes in %d requests, %v; want %d requests", i, len(got), n, err, step.requests)
+			t.Errorf("step %d: read %d bytes in %d requests, error %v; want the stored bytes in %d requests",
+				i, len(got), n, err, step.requests)
 		}
 	}
 }
@@ -171,7 +173,7 @@ func TestCacheReadsAheadOfASequentialReader(t *testing.T) {
 	var got bytes.Buffer
 	_, err := io.CopyBuffer(struct{ io.Writer }{&got}, io.NewSectionReader(r, 0, size), make([]byte, 4096))
 	if n := storage.Requests() - before; n != 3 || err != nil || !bytes.Equal(got.Bytes(), noise(size)) {
-		t.Errorf("%d bytes in %d requests, %v; want 3 requests", got.Len(), n, err)
+		t.Errorf("read %d bytes in %d requests, error %v; want the whole object in 3 requests", got.Len(), n, err)
 	}
 }
 
@@ -186,6 +188,6 @@ func TestARefusedWriteNamesTheSettingForEncryption(t *testing.T) {
 
 	err := b.Put(t.Context(), objects.Object{Name: "a"}, strings.NewReader(""))
 	if err == nil || !strings.Contains(err.Error(), "audit.bucket.server_side_encryption") {
-		t.Errorf("got %v", err)
+		t.Errorf("Put: got error %v, want one that mentions audit.bucket.server_side_encryption", err)
 	}
 }

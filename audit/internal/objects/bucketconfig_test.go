@@ -18,7 +18,7 @@ func TestLocation(t *testing.T) {
 			t.Fatal(err)
 		}
 		if base, prefix := c.location(); base+" "+prefix != want {
-			t.Errorf("got %s %s, want %s", base, prefix, want)
+			t.Errorf("location() = %s %s, want %s", base, prefix, want)
 		}
 	}
 }
@@ -37,7 +37,7 @@ func TestValidateEncryption(t *testing.T) {
 		c := BucketConfig{URL: "s3://logs", Region: "eu-west-1", ServerSideEncryption: tc.encryption, KMSKeyID: tc.key}
 		if err := c.Validate("bucket"); (err == nil) != (tc.want == "") ||
 			err != nil && !strings.HasPrefix(err.Error(), tc.want) {
-			t.Errorf("%+v: got %v", tc, err)
+			t.Errorf("Validate for %+v: got error %v, want the prefix %q (empty means no error)", tc, err, tc.want)
 		}
 	}
 }

@@ -14,6 +14,6 @@ func TestTheOutputOfACredentialProcessStaysOutOfErrors(t *testing.T) {
 	t.Parallel()
 	chain := defaultChain{provider: processcreds.NewProvider(`echo 'Notice {"SecretAccessKey": "hunter2"}'`)}
 	if _, err := chain.credentials(t.Context()); err == nil || strings.Contains(err.Error(), "hunter2") {
-		t.Errorf("got %v, want an error without the secret", err)
+		t.Errorf("credentials: got error %v, want an error without the secret", err)
 	}
 }

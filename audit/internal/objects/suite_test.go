@@ -121,7 +121,8 @@ func testRanges(t *testing.T, s subject) {
 				wantErr = io.EOF
 			}
 			if !bytes.Equal(got, want) || err != wantErr { //nolint:errorlint // ReadAt returns it as it is
-				t.Errorf("%v of %d bytes: got %d bytes, %v; want %d, %v", span, size, len(got), err, len(want), wantErr)
+				t.Errorf("read (offset, length) %v of a %d-byte object: got %d bytes, %v; want %d bytes, %v",
+					span, size, len(got), err, len(want), wantErr)
 			}
 		}
 	}
@@ -155,14 +156,14 @@ func testMissing(t *testing.T, s subject) {
 	}
 
 	if _, err := readAt(t, s, o, 0, 10); !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("read a deleted object: %v, want fs.ErrNotExist", err)
+		t.Errorf("reading a deleted object: got error %v, want fs.ErrNotExist", err)
 	}
 	wantListed(t, s, "", stays)
 }
 
 func testShortContent(t *testing.T, s subject) {
 	if err := s.Put(t.Context(), objects.Object{Name: "a", Size: 11}, bytes.NewReader(noise(10))); err == nil {
-		t.Error("10 bytes were stored as 11")
+		t.Error("Put of 10 bytes with a declared size of 11 succeeded, want an error")
 	}
 	wantListed(t, s, "")
 }
@@ -179,13 +180,13 @@ func testOutage(t *testing.T, s subject) {
 		"put": s.Put(t.Context(), objects.Object{Name: "b", Size: 1}, bytes.NewReader(noise(1))),
 	} {
 		if err == nil || errors.Is(err, fs.ErrNotExist) || errors.Is(err, io.EOF) {
-			t.Errorf("%s: %v, want a failure", what, err)
+			t.Errorf("%s during the outage: got error %v, want a failure other than ErrNotExist or EOF", what, err)
 		}
 	}
 
 	s.setDown(false)
 	wantListed(t, s, "", o)
 	if got, err := readAt(t, s, o, 0, 10); !bytes.Equal(got, noise(10)) {
-		t.Errorf("after the outage: %x, %v", got, err)
+		t.Errorf("read after the outage = %x, %v; want the stored content", got, err)
 	}
 }

@@ -66,11 +66,12 @@ func FuzzAPackReadsAsItsSegment(f *testing.F) {
 	f.Add([]byte("{}"), []byte("idle"), uint16(40_000))
 	f.Fuzz(func(t *testing.T, body, between []byte, repeat uint16) {
 		if len(body) == 0 || len(body) > audit.MaxBody || len(between)*int(repeat) > 200_000 {
-			t.Skip("no body of a frame, or too long for a test")
+			t.Skip("the body is not a valid frame body, or the input is too long for a test")
 		}
 		segment, file := packed(t, bytes.Repeat(between, int(repeat)), append(ordinary(9), body, ordinary(1)[0])...)
 		if got, err := unpack(bytes.NewReader(file), len(file)); err != nil || !bytes.Equal(got, segment) {
-			t.Errorf("%d bytes are read as %d others: %v", len(segment), len(got), err)
+			t.Errorf("a segment of %d bytes was unpacked to %d bytes with error %v, want identical bytes",
+				len(segment), len(got), err)
 		}
 	})
 }
@@ -83,7 +84,8 @@ func TestManyDifferentActorsAreReadBack(t *testing.T) {
 	}
 	segment, file := packed(t, nil, append(bodies, ordinary(20)...)...)
 	if got, err := unpack(bytes.NewReader(file), len(file)); err != nil || !bytes.Equal(got, segment) {
-		t.Errorf("%d bytes are read as %d others: %v", len(segment), len(got), err)
+		t.Errorf("a segment of %d bytes was unpacked to %d bytes with error %v, want identical bytes",
+			len(segment), len(got), err)
 	}
 }
 
@@ -95,7 +97,7 @@ func TestDamageStaysInItsBlock(t *testing.T) {
 	got, err := unpack(bytes.NewReader(file), len(file))
 	if err != nil || len(got) != len(segment) || bytes.Count(got[:300], []byte{0}) != 300 ||
 		!bytes.Equal(got[400:], segment[400:]) {
-		t.Errorf("%v: %q", err, got)
+		t.Errorf("unpack: error %v, data %q; want the first block zeroed and the rest intact", err, got)
 	}
 
 	r, err := pack.Open(bytes.NewReader(file), int64(len(file)))
@@ -103,7 +105,7 @@ func TestDamageStaysInItsBlock(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := r.Compare(bytes.NewReader(segment), int64(len(segment))); !errors.Is(err, pack.ErrDamaged) {
-		t.Errorf("compare: %v", err)
+		t.Errorf("Compare with a damaged pack: got error %v, want ErrDamaged", err)
 	}
 }
 
@@ -127,7 +129,7 @@ func TestAFailureToReadIsNoDamage(t *testing.T) {
 	_, file := packed(t, nil, ordinary(40)...)
 	for _, before := range []int{len(file) / 4, len(file)} {
 		if _, err := unpack(failing{bytes.NewReader(file), int64(before)}, len(file)); !errors.Is(err, errOutage) {
-			t.Errorf("before byte %d: %v", before, err)
+			t.Errorf("reads fail before byte %d: got error %v, want the reader's own error", before, err)
 		}
 	}
 }

@@ -122,11 +122,11 @@ func (c *CommandLine) Run(args ...string) string {
 func (c *CommandLine) VerifiesAuditLog() string {
 	c.T.Helper()
 	var out string
-	Eventually(c.T, DoneWithin, "the audit log is proved", func() (err error) {
+	Eventually(c.T, DoneWithin, "the audit log verifies", func() (err error) {
 		out, err = c.Try("audit", "verify")
 		// Older releases start this message differently, so match only its end.
 		if err != nil && strings.Contains(err.Error(), "what the nodes wrote") {
-			c.T.Fatalf("%v\n%s", err, out)
+			c.T.Fatalf("audit verify reports that the log differs from what the nodes wrote: %v\n%s", err, out)
 		}
 		return err
 	})

@@ -57,7 +57,7 @@ func StartKubernetes(t *testing.T) *KubeCluster {
 	NeedsReleaseTools(t, "nft")
 	images, err := filepath.Glob(filepath.Join(os.Getenv("IAPMESH_RELEASE"), "*.oci.tar"))
 	if err != nil || len(images) != 1 {
-		t.Fatalf("images %q, %v", images, err)
+		t.Fatalf("OCI archives in the release = %q (error: %v), want exactly one", images, err)
 	}
 
 	k := StartKubeMachine(t, NewKubeCgroups(t))
@@ -166,7 +166,7 @@ func StartKubeMachine(t *testing.T, cgroups map[string]string) *KubeCluster {
 		if t.Failed() {
 			state, _ := k.Try(`exec 2>&1; set +e; tail -n 5 log/*.log; k='kubectl --request-timeout=20s'; $k get pods,pvc
 				$k get events | tail -n 30; tail -n 15 log/pods/*/*/*.log; true`)
-			t.Logf("%s\n%s", log, state)
+			t.Logf("log and state of the Kubernetes machine:\n%s\n%s", log, state)
 		}
 		_ = first.Process.Kill()
 		_ = first.Wait()
@@ -283,7 +283,8 @@ func (k *KubeCluster) Does(script string) string {
 func (k *KubeCluster) Refuses(script, why string) {
 	k.T.Helper()
 	if out, err := k.Try("exec 2>&1; " + script); err == nil || !strings.Contains(out, why) {
-		k.T.Errorf("%s: want a failure with %q, got %v: %s", script, why, err == nil, out)
+		k.T.Errorf("script %q: want a failure that contains %q; got success = %v and output: %s",
+			script, why, err == nil, out)
 	}
 }
 
@@ -296,7 +297,7 @@ func (k *KubeCluster) Await(what, script string) {
 	Eventually(k.T, kubeWithin/2, what, func() error {
 		<-ticker.C
 		if names, err := os.ReadFile(k.Dir + "/ended"); err == nil {
-			k.T.Fatalf("programs of Kubernetes have ended: %s", names)
+			k.T.Fatalf("Kubernetes components exited unexpectedly: %s", names)
 		}
 		_, err := k.Try(script)
 		return err

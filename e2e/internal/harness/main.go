@@ -140,7 +140,7 @@ func releaseIn(t *testing.T, variable string) string {
 func Lacks(t testing.TB, what string) {
 	t.Helper()
 	if os.Getenv("CI") == "true" {
-		t.Fatalf("CI lacks %s", what)
+		t.Fatalf("CI is missing a prerequisite: %s", what)
 	}
 	t.Skipf("this machine lacks %s", what)
 }

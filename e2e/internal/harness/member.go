@@ -90,14 +90,15 @@ func (n *MixedNode) SignsInAgain(u Member) Member {
 
 	page, err := browser.SignIn(m.T.Context(), "https://"+MixedAppHost+"/", u.Email, UserSecret)
 	if err != nil {
-		m.T.Fatalf("at %s: %v", n.Name, err)
+		m.T.Fatalf("sign in at the node %s: %v", n.Name, err)
 	}
 
 	var ok bool
 	if u.Cookie, ok = browser.Cookie("https://"+MixedAppHost+"/", "__Host-iapmesh_session"); !ok ||
 		page.StatusCode != http.StatusOK {
 		a, _ := ReadAnswer(page)
-		m.T.Fatalf("%s signs in at %s: status %d: %s", u.Email, n.Name, a.Status, Tail(string(a.Body), 40))
+		m.T.Fatalf("sign-in of %s at %s: got status %d, want 200 and a session cookie: %s",
+			u.Email, n.Name, a.Status, Tail(string(a.Body), 40))
 	}
 	return u
 }
@@ -148,7 +149,7 @@ func (n *MixedNode) Answers(u Member, path string, want int) app.Echo {
 	defer c.CloseIdleConnections()
 	e, err := u.Asks(c, http.MethodGet, path, want)
 	if err != nil {
-		n.Mesh.T.Fatalf("%s: %v", n.Name, err)
+		n.Mesh.T.Fatalf("request to the node %s: %v", n.Name, err)
 	}
 	return e
 }

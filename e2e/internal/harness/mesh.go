@@ -79,7 +79,7 @@ func (m *DevMesh) Start(args ...string) {
 		m.Stop()
 		Healthy(m.T, out.String())
 		if m.T.Failed() {
-			m.T.Logf("the last of what dev printed:\n%s", Tail(out.String(), 40))
+			m.T.Logf("last lines of the output of iapmesh dev:\n%s", Tail(out.String(), 40))
 		}
 	})
 
@@ -87,7 +87,7 @@ func (m *DevMesh) Start(args ...string) {
 	Eventually(m.T, ReadyWithin, "the mesh is ready", func() error {
 		select {
 		case <-m.Exited:
-			m.T.Fatalf("dev ended: %v", m.err)
+			m.T.Fatalf("iapmesh dev exited before the mesh was ready: %v", m.err)
 		default:
 		}
 		var err error
@@ -102,7 +102,7 @@ func (m *DevMesh) Start(args ...string) {
 	}
 	m.Roots = x509.NewCertPool()
 	if !m.Roots.AppendCertsFromPEM(ca) {
-		m.T.Fatalf("%s holds no certificate", m.CAFile)
+		m.T.Fatalf("the CA file %s contains no PEM certificate", m.CAFile)
 	}
 }
 
@@ -121,16 +121,16 @@ func (m *DevMesh) Stop() {
 	select {
 	case <-m.Exited:
 	case <-time.After(EndWithin):
-		m.T.Errorf("dev did not end within %s", EndWithin)
+		m.T.Errorf("iapmesh dev did not exit within %s of SIGINT", EndWithin)
 		_ = m.Cmd.Process.Kill()
 		<-m.Exited
 	}
 
 	if m.err != nil {
-		m.T.Errorf("dev ended with %v", m.err)
+		m.T.Errorf("iapmesh dev exited with error %v, want a clean exit", m.err)
 	}
 	if _, err := os.Stat(filepath.Join(m.Dir, "dev.json")); !errors.Is(err, fs.ErrNotExist) {
-		m.T.Errorf("dev has ended and dev.json is still there (%v)", err)
+		m.T.Errorf("dev.json remains after iapmesh dev exited, want it removed (stat error: %v)", err)
 	}
 	m.NodesEnd()
 }
@@ -179,7 +179,7 @@ func (m *DevMesh) In(name string) Region {
 			return Region{Mesh: m, Region: m.Regions[i]}
 		}
 	}
-	m.T.Fatalf("no region %q", name)
+	m.T.Fatalf("the mesh has no region %q", name)
 	panic("unreachable")
 }
 
@@ -191,7 +191,7 @@ func (m *DevMesh) User(name string) dev.User {
 			return u
 		}
 	}
-	m.T.Fatalf("no user %q", name)
+	m.T.Fatalf("the identity provider has no user %q", name)
 	panic("unreachable")
 }
 
@@ -202,7 +202,8 @@ func Healthy(t testing.TB, text string) {
 	for _, sign := range []string{"DATA RACE", "panic: ", "fatal error: "} {
 		if at := strings.Index(text, sign); at >= 0 {
 			lines := strings.SplitN(text[at:], "\n", 80)
-			t.Errorf("%s", strings.Join(lines[:len(lines)-1], "\n"))
+			t.Errorf("the process output shows a panic, fatal error or data race:\n%s",
+				strings.Join(lines[:len(lines)-1], "\n"))
 		}
 	}
 }
@@ -219,7 +220,7 @@ func (m *DevMesh) Leader(t *testing.T) Region {
 			return m.In(n.Node.Region)
 		}
 	}
-	t.Fatal("nobody leads")
+	t.Fatal("the mesh's status lists no leader")
 	panic("unreachable")
 }
 
@@ -262,7 +263,7 @@ func JoinFourthNode(t *testing.T, m *DevMesh, flags ...string) Region {
 		}
 	}
 	if line == "" {
-		t.Fatal("dev prints no line that adds a node")
+		t.Fatal("the output of iapmesh dev contains no command for adding a node")
 	}
 
 	started := time.Now()
@@ -271,7 +272,7 @@ func JoinFourthNode(t *testing.T, m *DevMesh, flags ...string) Region {
 	flag := func(name string) string {
 		_, rest, found := strings.Cut(line, " --"+name+" ")
 		if !found {
-			t.Fatalf("%s: no --%s", line, name)
+			t.Fatalf("the printed command %q has no --%s flag", line, name)
 		}
 		value, _, _ := strings.Cut(rest, " ")
 		return value
@@ -293,6 +294,6 @@ func JoinFourthNode(t *testing.T, m *DevMesh, flags ...string) Region {
 		return nil
 	})
 
-	t.Logf("a fourth node from start to ready: %.2f s", time.Since(started).Seconds())
+	t.Logf("the fourth node took %.2f s from start to ready", time.Since(started).Seconds())
 	return r
 }

@@ -310,7 +310,7 @@ func (m *MixedMesh) End() {
 		<-n.ended
 		Healthy(m.T, n.Out.String())
 		if m.T.Failed() {
-			m.T.Logf("the last of what %s printed:\n%s", n.Name, Tail(n.Out.String(), 30))
+			m.T.Logf("last lines of the output of the node %s:\n%s", n.Name, Tail(n.Out.String(), 30))
 		}
 	}
 }
@@ -357,7 +357,7 @@ func (n *MixedNode) Stop() {
 		n.Mesh.T.Fatalf("stop %s: %v", n.Name, err)
 	}
 	if code := n.ExitCode(); code != 0 {
-		n.Mesh.T.Fatalf("%s has stopped with exit code %d", n.Name, code)
+		n.Mesh.T.Fatalf("exit code of %s after SIGTERM = %d, want 0", n.Name, code)
 	}
 }
 
@@ -367,7 +367,7 @@ func (n *MixedNode) ExitCode() int {
 	select {
 	case <-n.ended:
 	case <-time.After(EndWithin):
-		n.Mesh.T.Fatalf("%s does not end", n.Name)
+		n.Mesh.T.Fatalf("timed out waiting for the process of the node %s to exit", n.Name)
 	}
 	return n.Cmd.ProcessState.ExitCode()
 }
@@ -402,7 +402,7 @@ func (n *MixedNode) IsReady() {
 	Eventually(n.Mesh.T, ReadyWithin, n.Name+" is ready", func() error {
 		select {
 		case <-n.ended:
-			n.Mesh.T.Fatalf("%s has ended: %v", n.Name, n.Cmd.ProcessState)
+			n.Mesh.T.Fatalf("the node %s exited before it was ready: %v", n.Name, n.Cmd.ProcessState)
 		default:
 		}
 		return n.Readyz()

@@ -166,8 +166,8 @@ func (p *Person) Asks(in Region, host, path string, want int) Answer {
 		p.T.Fatal(err)
 	}
 	if a.Status != want {
-		p.T.Fatalf("%s asks %s%s in %s: status %d, want %d: %s", p.Username, host, path, in.Name, a.Status,
-			want, Tail(string(a.Body), 20))
+		p.T.Fatalf("request by %s for %s%s in %s: got status %d, want %d: %s",
+			p.Username, host, path, in.Name, a.Status, want, Tail(string(a.Body), 20))
 	}
 	return a
 }
@@ -179,21 +179,22 @@ func (p *Person) IsServed(in Region) app.Echo {
 	a := p.Asks(in, p.Mesh.Hosts.Echo, "/hello", http.StatusOK)
 	var e app.Echo
 	if err := json.Unmarshal(a.Body, &e); err != nil {
-		p.T.Fatalf("echo answers %s: %v", a.Body, err)
+		p.T.Fatalf("decode the echo application's response %q: %v", a.Body, err)
 	}
 
 	switch {
 	case !e.Verified:
-		p.T.Fatalf("echo could not verify %s in %s: %s", p.Username, in.Name, e.Reason)
+		p.T.Fatalf("the echo application could not verify the assertion for %s in %s: %s",
+			p.Username, in.Name, e.Reason)
 	case e.Claims.Email != p.Username:
-		p.T.Fatalf("echo sees %s in %s, want %s", e.Claims.Email, in.Name, p.Username)
+		p.T.Fatalf("email in the assertion = %s (region %s), want %s", e.Claims.Email, in.Name, p.Username)
 	case in.Name != "" && e.ServedBy != in.Name:
-		p.T.Fatalf("echo was served by %q, want %q", e.ServedBy, in.Name)
+		p.T.Fatalf("region that served the echo request = %q, want %q", e.ServedBy, in.Name)
 	}
 
 	for name, values := range e.Headers {
 		if strings.Contains(strings.Join(values, " "), "__Host-iapmesh") {
-			p.T.Fatalf("echo got our cookie in %s", name)
+			p.T.Fatalf("the echo application received an iapmesh cookie in the header %s, want it stripped", name)
 		}
 	}
 	return e
@@ -221,13 +222,13 @@ func KIDOf(t testing.TB, token string) string {
 	head, _, _ := strings.Cut(token, ".")
 	data, err := base64.RawURLEncoding.DecodeString(head)
 	if err != nil {
-		t.Fatalf("token: %v", err)
+		t.Fatalf("decode the token's header: %v", err)
 	}
 	var header struct {
 		KID string `json:"kid"`
 	}
 	if err := json.Unmarshal(data, &header); err != nil || header.KID == "" {
-		t.Fatalf("token header %s: %v", data, err)
+		t.Fatalf("token header = %s (error: %v), want JSON with a kid", data, err)
 	}
 	return header.KID
 }
@@ -250,7 +251,7 @@ func (s *Stream) IsOpen(t *testing.T) {
 	t.Helper()
 	select {
 	case <-s.Ended:
-		t.Fatalf("%s has ended: %v", s.Name, s.err)
+		t.Fatalf("%s has ended (%v), want it still open", s.Name, s.err)
 	default:
 	}
 }
@@ -267,15 +268,15 @@ func (p *Person) OpensWebSocket(in Region) *Stream {
 		HTTPClient: p.Streams, HTTPHeader: http.Header{"Origin": {in.URL(p.Mesh.Hosts.Echo, "")}},
 	})
 	if err != nil {
-		p.T.Fatalf("WebSocket in %s: %v", in.Name, err)
+		p.T.Fatalf("open a WebSocket in %s: %v", in.Name, err)
 	}
 	p.T.Cleanup(func() { _ = conn.CloseNow() })
 
 	if err := conn.Write(ctx, websocket.MessageText, []byte("hello")); err != nil {
-		p.T.Fatalf("WebSocket in %s: %v", in.Name, err)
+		p.T.Fatalf("write to the WebSocket in %s: %v", in.Name, err)
 	}
 	if _, got, err := conn.Read(ctx); err != nil || string(got) != "hello" {
-		p.T.Fatalf("WebSocket in %s: %q, %v", in.Name, got, err)
+		p.T.Fatalf("read from the WebSocket in %s = %q, %v; want the echo \"hello\"", in.Name, got, err)
 	}
 
 	s := &Stream{Name: "the WebSocket in " + in.Name, Ended: make(chan struct{})}
@@ -306,12 +307,12 @@ func (p *Person) OpensEvents(in Region) *Stream {
 	}
 	if response.StatusCode != http.StatusOK {
 		response.Body.Close()
-		p.T.Fatalf("events in %s: status %d", in.Name, response.StatusCode)
+		p.T.Fatalf("status of the event stream in %s = %d, want 200", in.Name, response.StatusCode)
 	}
 
 	lines := bufio.NewScanner(response.Body)
 	if !lines.Scan() {
-		p.T.Fatalf("events in %s: %v", in.Name, lines.Err())
+		p.T.Fatalf("the event stream in %s ended before its first event: %v", in.Name, lines.Err())
 	}
 
 	s := &Stream{Name: "the events in " + in.Name, Ended: make(chan struct{})}
@@ -350,16 +351,16 @@ func (p *Person) Uploads(in Region) *Stream {
 	r.Header.Set("Accept", "application/json")
 	response, err := p.API.Do(r) // with HTTP/2, the response starts while the body is still being sent
 	if err != nil {
-		p.T.Fatalf("upload in %s: %v", in.Name, err)
+		p.T.Fatalf("start an upload in %s: %v", in.Name, err)
 	}
 	if response.StatusCode != http.StatusOK {
 		response.Body.Close()
-		p.T.Fatalf("upload in %s: status %d", in.Name, response.StatusCode)
+		p.T.Fatalf("status of the upload in %s = %d, want 200", in.Name, response.StatusCode)
 	}
 
 	lines := bufio.NewScanner(response.Body)
 	if !lines.Scan() {
-		p.T.Fatalf("upload in %s: %v", in.Name, lines.Err())
+		p.T.Fatalf("the upload in %s ended before its first progress report: %v", in.Name, lines.Err())
 	}
 
 	s := &Stream{Name: "the upload in " + in.Name, Ended: make(chan struct{})}
@@ -417,7 +418,8 @@ func (p *Person) Sends(page *http.Response) *http.Response {
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
 		a, _ := ReadAnswer(page)
-		p.T.Fatalf("%s answers %d with %d forms: %v: %s", page.Request.URL, page.StatusCode, len(forms), err, a.Body)
+		p.T.Fatalf("the page %s (status %d) has %d forms, want exactly one (error: %v): %s",
+			page.Request.URL, page.StatusCode, len(forms), err, a.Body)
 	}
 	next, err := p.Browser.Submit(p.T.Context(), page, forms[0], nil)
 	if err != nil {

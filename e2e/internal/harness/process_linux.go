@@ -63,17 +63,17 @@ func StartProcess(t testing.TB, m *DevMesh, name string, args ...string) *exec.C
 		case err := <-exited:
 			// HAProxy and Vite exit with these statuses on SIGTERM.
 			if err != nil && err.Error() != "signal: terminated" && err.Error() != "exit status 143" {
-				t.Errorf("%s %s: %v", name, strings.Join(args, " "), err)
+				t.Errorf("%s %s exited with an error: %v", name, strings.Join(args, " "), err)
 			}
 		case <-time.After(EndWithin):
-			t.Errorf("%s %s does not end", name, strings.Join(args, " "))
+			t.Errorf("%s %s did not exit after SIGTERM", name, strings.Join(args, " "))
 			_ = cmd.Process.Kill()
 			<-exited
 		}
 
 		Healthy(t, out.String())
 		if t.Failed() {
-			t.Logf("the last of what %s printed:\n%s", name, Tail(out.String(), 40))
+			t.Logf("last lines of the output of %s:\n%s", name, Tail(out.String(), 40))
 		}
 	})
 	return cmd
@@ -96,7 +96,7 @@ func ProcessStatus(b testing.TB, pid int, field string) float64 {
 			return n
 		}
 	}
-	b.Fatalf("process %d has no %s", pid, field)
+	b.Fatalf("/proc/%d/status has no field %s", pid, field)
 	return 0
 }
 
@@ -186,10 +186,10 @@ func inNamespaces(t *testing.T, limit time.Duration, live io.Writer, unshare uin
 
 	err := cmd.Run()
 	if live == nil {
-		t.Logf("%s", out)
+		t.Logf("output of the test in its own network namespace:\n%s", out)
 	}
 	if err != nil || !strings.Contains(out.String(), "--- PASS: "+t.Name()+" ") {
-		t.Errorf("in its own network: %v", err)
+		t.Errorf("the test did not pass in its own network namespace (child process error: %v)", err)
 	}
 	return false
 }

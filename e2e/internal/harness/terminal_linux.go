@@ -73,7 +73,7 @@ func OpenTerminalBy(t *testing.T, cmd *exec.Cmd, start func(*exec.Cmd) error) *T
 		}
 		_ = keys.Close()
 		if t.Failed() || testing.Verbose() {
-			t.Logf("the terminal:\n%s", term.screen.String())
+			t.Logf("output of the terminal:\n%s", term.screen.String())
 		}
 	})
 	return term
@@ -116,10 +116,10 @@ func (term *Terminal) Ends(status int) string {
 	select {
 	case <-term.closed:
 	case <-time.After(2 * time.Minute):
-		term.t.Fatal("the command does not end")
+		term.t.Fatal("timed out waiting for the command in the terminal to exit")
 	}
 	if err := term.Cmd.Wait(); term.Cmd.ProcessState.ExitCode() != status {
-		term.t.Fatalf("%v, want exit status %d", err, status)
+		term.t.Fatalf("the command in the terminal exited with %v, want exit status %d", err, status)
 	}
 	return term.screen.String()
 }

@@ -37,7 +37,7 @@ func ReplaceInFile(t *testing.T, file, old, with string) {
 	t.Helper()
 	text, err := os.ReadFile(file)
 	if err != nil || !strings.Contains(string(text), old) {
-		t.Fatalf("%s has no %s: %v", file, old, err)
+		t.Fatalf("%s does not contain the text to replace, %q (read error: %v)", file, old, err)
 	}
 	WriteFile(t, file, strings.Replace(string(text), old, with, 1))
 }

@@ -42,7 +42,7 @@ func TestFounderNeedsAnOwnersSignature(t *testing.T) {
 		check := Check{Admins: []*iapmeshv1.Admin{tc.admin}}
 
 		if got := check.founder(record) != nil; got != tc.want {
-			t.Errorf("%s: accepted is %t", name, got)
+			t.Errorf("%s: founder accepted = %t, want %v", name, got, tc.want)
 		}
 	}
 }

@@ -70,7 +70,7 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 		err := p.Err
 
 		if (err == nil) != (tc.want == "") || err != nil && !strings.Contains(err.Error(), tc.want) {
-			t.Errorf("%s: %v, want %q", name, err, tc.want)
+			t.Errorf("%s: proof error = %v, want one containing %q (empty means none)", name, err, tc.want)
 		}
 	}
 }
@@ -119,7 +119,7 @@ func TestAStolenAggregatorCannotHaveNothingProved(t *testing.T) {
 		n := &iapmeshv1.Node{Id: "n-one", Name: "one", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, EnrolledAt: tc.joined}
 		p := (&Check{Nodes: []*iapmeshv1.Node{n}, Aggregators: []Source{{n, tc.answer}}}).Prove(t.Context())
 		if p.OK != (tc.want == "") || !p.OK && !strings.Contains(p.Err.Error(), tc.want) {
-			t.Errorf("%s: %v, want %q", name, p.Err, tc.want)
+			t.Errorf("%s: proof error = %v, want one containing %q (empty means success)", name, p.Err, tc.want)
 		}
 	}
 }

@@ -94,7 +94,8 @@ func TestEachRecordingIsOnOnePage(t *testing.T) {
 			l.searches = 0
 			page, err := recordings.List(t.Context(), l, f)
 			if err != nil || len(page.Recordings) > f.Limit+1 || l.searches > 53 || c.after == 0 && l.searches > 3 {
-				t.Fatalf("%s: %v after %d searches: %v", name, err, l.searches, page)
+				t.Fatalf("%s: List: error %v after %d searches, page %v; want no error, at most Limit+1 recordings, and at most 3 searches (53 if the decisions are much older)",
+					name, err, l.searches, page)
 			}
 			got, f.To = append(got, page.Recordings...), timestamppb.New(page.Older)
 			if page.Older.IsZero() {
@@ -103,7 +104,7 @@ func TestEachRecordingIsOnOnePage(t *testing.T) {
 		}
 
 		if diff := cmp.Diff(want, got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: recordings (-want +got):\n%s", name, diff)
 		}
 	}
 }
@@ -118,11 +119,11 @@ func TestRestartsAreSearchedOnlyForUnfinishedRecordings(t *testing.T) {
 
 	recordings.Restarts(t.Context(), l, []recordings.Recording{{Time: began, DurationMS: 1}})
 	if l.searches != 0 {
-		t.Errorf("a finished recording causes %d searches", l.searches)
+		t.Errorf("searches for a finished recording = %d, want 0", l.searches)
 	}
 
 	got := recordings.Restarts(t.Context(), l, []recordings.Recording{{Time: began, Node: "killed"}})
 	if diff := cmp.Diff(map[string]time.Time{"killed": restarted}, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("restart times (-want +got):\n%s", diff)
 	}
 }

@@ -82,7 +82,7 @@ func TestEachLineIsWrittenOnce(t *testing.T) {
 				return
 			}
 			if l.At < last.At {
-				t.Errorf("seed %d: %v follows %v", seed, l, last)
+				t.Errorf("seed %d: line %v comes after the later line %v, want chronological order", seed, l, last)
 			}
 			last = l
 			// A resize emits a wrapped command in its current state, even if it is edited later. Ignore those
@@ -98,7 +98,7 @@ func TestEachLineIsWrittenOnce(t *testing.T) {
 		r.Finish()
 
 		if diff := cmp.Diff(s.want, got); diff != "" {
-			t.Fatalf("seed %d: %s", seed, diff)
+			t.Fatalf("seed %d: transcript (-want +got):\n%s", seed, diff)
 		}
 	}
 }

@@ -113,7 +113,7 @@ func TestRealPrograms(t *testing.T) {
 		}
 		want, _ := os.ReadFile("testdata/" + name + ".txt")
 		if diff := cmp.Diff(string(want), got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: transcript and last screen (-want +got):\n%s", name, diff)
 		}
 	}
 }
@@ -180,7 +180,7 @@ func TestTranscript(t *testing.T) {
 	} {
 		got := strings.ReplaceAll(render(true, nil, c.pieces...), "0:00 ", "")
 		if diff := cmp.Diff(c.want, got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: transcript (-want +got):\n%s", name, diff)
 		}
 	}
 }
@@ -194,10 +194,10 @@ func TestFilm(t *testing.T) {
 
 	want := []string{"dir{f4 b} x{g1}", "─\nb", "vi{g7}", "─\nb", "─\nb\nc"}
 	if diff := cmp.Diff(want, screens(&film)); diff != "" {
-		t.Error(diff)
+		t.Errorf("screens (-want +got):\n%s", diff)
 	}
 	if got, want := film.Frames[1][:5], []int64{1000, 10, 2, 1, 1}; !slices.Equal(got, want) {
-		t.Errorf("the time, the size and the cursor are %v, want %v", got, want)
+		t.Errorf("time, size and cursor of the second frame = %v, want %v", got, want)
 	}
 }
 
@@ -218,7 +218,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	before := heap()
 	r := replay.New(func(l replay.Line) {
 		if strings.Contains(l.Text, "cannot be rendered") {
-			t.Error(l.Text)
+			t.Errorf("the renderer gave up with %q, want all output rendered", l.Text)
 		}
 	}, nil)
 
@@ -229,7 +229,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	r.Add(prints("\x1b]52;" + strings.Repeat("x", 1<<16)))
 
 	if held := heap() - before; held > 32<<20 {
-		t.Errorf("the renderer holds %d bytes", held)
+		t.Errorf("heap held by the renderer = %d bytes, want at most 32 MiB", held)
 	}
 	r.Finish()
 }
@@ -241,7 +241,7 @@ func TestHalt(t *testing.T) {
 	r.Halt = func() bool { return len(got) > 0 }
 	r.Add(prints("a\x1b[2J" + strings.Repeat("\n", 8187)))
 	if want := []string{"a", "8128 bytes of output are not rendered here"}; !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("lines = %q, want %q", got, want)
 	}
 }
 
@@ -280,13 +280,13 @@ func FuzzRender(f *testing.F) {
 				after(1, prints(rest[:half]+"\x00")), after(3, resize(int(later%20), int(rows%8+later/128))),
 				after(3, prints(rest[half:]+"\x00")))
 			if !strings.Contains(got, letter) || strings.Contains(got, "cannot be rendered") {
-				t.Errorf("%s is lost: %q", letter, got)
+				t.Errorf("transcript lacks the letter %s or reports a rendering failure: %q", letter, got)
 			}
 
 			got += strings.Join(screens(&film), "\n")
 			steers := func(r rune) bool { return !unicode.IsGraphic(r) && r != '\n' && r != '\t' }
 			if strings.ContainsFunc(got, steers) || !utf8.ValidString(got) {
-				t.Errorf("not text: %q", got)
+				t.Errorf("output has control characters or invalid UTF-8, want plain text: %q", got)
 			}
 		}
 	})

@@ -70,7 +70,7 @@ func TestACommandThatLosesARowReadsAsItRan(t *testing.T) {
 			r.Finish()
 
 			if diff := cmp.Diff(c.want, got); diff != "" {
-				t.Error(diff)
+				t.Errorf("shown lines (-want +got):\n%s", diff)
 			}
 		})
 	}

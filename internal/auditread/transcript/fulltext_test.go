@@ -23,6 +23,6 @@ func TestFullTextFollowsItsStatement(t *testing.T) {
 	const want = `[iapmesh: statement masked="true" sql="DO '*'"]` + "\n" +
 		`[iapmesh: full_text statement="1"]` + "\nDO 'x'"
 	if err != nil || text.String() != want {
-		t.Errorf("got %q: %v", text.String(), err)
+		t.Errorf("transcript = %q (error: %v), want %q", text.String(), err, want)
 	}
 }

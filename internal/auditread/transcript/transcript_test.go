@@ -102,7 +102,7 @@ func TestCast(t *testing.T) {
 [3.000000,"o","[iapmesh: x]"]
 `
 	if got != want || err != nil {
-		t.Errorf("%v:\n%s", err, got)
+		t.Errorf("asciicast differs from the expected one (error: %v); got:\n%s", err, got)
 	}
 }
 
@@ -143,12 +143,13 @@ func TestText(t *testing.T) {
 	} {
 		got, missing, err := write(transcript.NewText, c.from...)
 		if !strings.HasPrefix(got, c.want) || missing != c.missing || err != nil {
-			t.Errorf("%s: incomplete: %t, %v:\n%s", name, missing, err, got)
+			t.Errorf("%s: incomplete = %t, error = %v, text:\n%s\nwant incomplete = %v, no error, and the prefix %q",
+				name, missing, err, got, c.missing, c.want)
 		}
 	}
 
 	if _, _, err := write(transcript.NewText, has()); !fault.Is(err, fault.NotFound) {
-		t.Errorf("without events: %v", err)
+		t.Errorf("reading a recording without events: got error %v, want NotFound", err)
 	}
 }
 
@@ -181,7 +182,8 @@ func FuzzWrite(f *testing.F) {
 		if text != whole || played != string([]rune(a+b)) || !utf8.ValidString(text+cast) ||
 			strings.ContainsFunc(text+cast, steers) || strings.Contains("\n"+text, "\n[") ||
 			strings.Contains(text, "[iapmesh:") {
-			t.Errorf("%q, %q", text, cast)
+			t.Errorf("text = %q, cast = %q; want output that is independent of the split, valid UTF-8, and free of control characters and fake notes",
+				text, cast)
 		}
 	})
 }

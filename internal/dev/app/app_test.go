@@ -61,7 +61,7 @@ func TestEchoShowsWhatReachedIt(t *testing.T) {
 	answer, body := send(t, r)
 	var e app.Echo
 	if err := json.Unmarshal([]byte(body), &e); err != nil {
-		t.Fatalf("%d %s: %v", answer.StatusCode, body, err)
+		t.Fatalf("decode the echo response (status %d, body %s): %v", answer.StatusCode, body, err)
 	}
 
 	if e.Method != "PATCH" || e.Path != "/a//b/../c/d" ||
@@ -69,7 +69,8 @@ func TestEchoShowsWhatReachedIt(t *testing.T) {
 		len(e.Query["x"]) != 2 || e.Headers.Get("X-Custom") != "yes" || e.BodyBytes != 12 ||
 		e.Host != "echo.localhost" ||
 		e.Region != "eu-west" || e.ServedBy != "us-east" || e.Remote == "" || e.Verified || e.Reason == "" {
-		t.Errorf("echo: %s", body)
+		t.Errorf("echo response = %s, want it to mirror the request's method, path, query, headers, body size, host and regions, as unverified",
+			body)
 	}
 }
 
@@ -80,14 +81,15 @@ func TestEchoAnswersAsItIsTold(t *testing.T) {
 	answer, body := send(t, request(t, http.MethodGet, s.URL+"/?status=418&delay=30ms&bytes=100000", nil))
 	if answer.StatusCode != http.StatusTeapot || len(body) != 100_000 ||
 		time.Since(began) < 30*time.Millisecond {
-		t.Errorf("status %d, %d bytes after %v", answer.StatusCode, len(body), time.Since(began))
+		t.Errorf("got status %d and %d bytes after %v, want 418 and 100000 bytes after at least 30ms",
+			answer.StatusCode, len(body), time.Since(began))
 	}
 
 	for _, query := range []string{"status=99", "status=600", "status=x", "delay=2h", "delay=-1s", "bytes=-1",
 		"bytes=999999999999"} {
 		if answer, _ := send(t, request(t, http.MethodGet, s.URL+"/?"+query,
 			nil)); answer.StatusCode != http.StatusBadRequest {
-			t.Errorf("%s: status %d", query, answer.StatusCode)
+			t.Errorf("status for the invalid query %s = %d, want 400", query, answer.StatusCode)
 		}
 	}
 }
@@ -130,7 +132,8 @@ func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
 		answer, body := send(t, r)
 		if answer.StatusCode != test.status || strings.Contains(body, "<script") ||
 			strings.Contains(body, "root@example.com") {
-			t.Errorf("%s: %d %s", test.name, answer.StatusCode, body)
+			t.Errorf("%s: status = %d, want %v and a page without scripts or the forwarded email: %s",
+				test.name, answer.StatusCode, test.status, body)
 		}
 		for _, want := range test.want {
 			if !strings.Contains(body, want) {
@@ -138,7 +141,7 @@ func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
 			}
 		}
 		if policy := answer.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "default-src 'none'") {
-			t.Errorf("%s: policy %q", test.name, policy)
+			t.Errorf("%s: Content-Security-Policy = %q, want default-src 'none'", test.name, policy)
 		}
 	}
 }
@@ -154,7 +157,7 @@ func TestBillingAsData(t *testing.T) {
 	answer, body := send(t, r)
 	if answer.StatusCode != http.StatusUnauthorized ||
 		answer.Header.Get("Content-Type") != "application/problem+json" {
-		t.Errorf("without assertion: %d %s", answer.StatusCode, body)
+		t.Errorf("without an assertion: status = %d, want 401 with application/problem+json: %s", answer.StatusCode, body)
 	}
 
 	r.Header.Set(app.AssertionHeader, goodToken(key, now).sign(t))
@@ -163,7 +166,7 @@ func TestBillingAsData(t *testing.T) {
 	if err := json.Unmarshal([]byte(body), &invoice); err != nil || invoice.User != "ana@example.com" ||
 		invoice.Total != 68_100 ||
 		len(invoice.Groups) != 1 || invoice.Groups[0] != "dev/engineering" {
-		t.Errorf("invoice %s, error %v", body, err)
+		t.Errorf("invoice = %s (error: %v), want a total of 68100 for ana@example.com in dev/engineering", body, err)
 	}
 }
 
@@ -182,7 +185,7 @@ func TestWebSocketReturnsMessages(t *testing.T) {
 		"https://app.example.com", s.URL} {
 		conn, _, err := dial(origin)
 		if err != nil {
-			t.Fatalf("origin %q: %v", origin, err)
+			t.Fatalf("dial with the allowed origin %q: %v", origin, err)
 		}
 		for _, kind := range []websocket.MessageType{websocket.MessageText, websocket.MessageBinary} {
 			sent := bytes.Repeat([]byte("x"), 10_000)
@@ -191,7 +194,8 @@ func TestWebSocketReturnsMessages(t *testing.T) {
 			}
 			got, message, err := conn.Read(t.Context())
 			if err != nil || got != kind || !bytes.Equal(message, sent) {
-				t.Errorf("origin %q: sent %v, got %v of %d bytes, error %v", origin, kind, got, len(message), err)
+				t.Errorf("origin %q: sent a %v, got a %v of %d bytes (error: %v), want the same message back",
+					origin, kind, got, len(message), err)
 			}
 		}
 		// Close waits at most 5 seconds for the handshake, which a busy machine may exceed.
@@ -204,7 +208,7 @@ func TestWebSocketReturnsMessages(t *testing.T) {
 	for _, origin := range []string{"https://evil.example.com", "https://localhost.evil.com",
 		"https://echo.localhost.evil.com"} {
 		if _, answer, err := dial(origin); err == nil || answer.StatusCode != http.StatusForbidden {
-			t.Errorf("origin %q: error %v", origin, err)
+			t.Errorf("dial with the foreign origin %q: got error %v, want status 403", origin, err)
 		}
 	}
 }
@@ -215,7 +219,7 @@ func TestEventsStream(t *testing.T) {
 	answer, body := send(t, request(t, http.MethodGet, s.URL+"/sse?interval=1ms&count=3", nil))
 	if answer.Header.Get("Content-Type") != "text/event-stream" || strings.Count(body, "event: tick\n") != 3 ||
 		!strings.Contains(body, "id: 3\nevent: tick\ndata: {\"n\":3,") || !strings.HasSuffix(body, "\n\n") {
-		t.Errorf("events:\n%s", body)
+		t.Errorf("want a text/event-stream with 3 tick events, got:\n%s", body)
 	}
 
 	// Each tick must arrive when it is sent, and not be buffered until the end: this stream never ends.
@@ -235,7 +239,7 @@ func TestEventsStream(t *testing.T) {
 		if data, ok := strings.CutPrefix(lines.Text(), "data: "); ok {
 			var tick app.Tick
 			if err := json.Unmarshal([]byte(data), &tick); err != nil || tick.N != n {
-				t.Errorf("tick %d: %s, error %v", n, data, err)
+				t.Errorf("want tick number %d, got the event %s (error: %v)", n, data, err)
 			}
 			n++
 		}
@@ -244,7 +248,7 @@ func TestEventsStream(t *testing.T) {
 	for _, query := range []string{"interval=x", "count=-1", "interval=2h"} {
 		if answer, _ := send(t, request(t, http.MethodGet, s.URL+"/sse?"+query,
 			nil)); answer.StatusCode != http.StatusBadRequest {
-			t.Errorf("%s: status %d", query, answer.StatusCode)
+			t.Errorf("status for the invalid query %s = %d, want 400", query, answer.StatusCode)
 		}
 	}
 }
@@ -259,7 +263,7 @@ func TestUploadIsReadAsItArrives(t *testing.T) {
 	var last app.Upload
 	if err := json.Unmarshal([]byte(answer), &last); err != nil || !last.Done || last.Bytes != 500_000 ||
 		last.SHA256 != hex.EncodeToString(sum[:]) {
-		t.Errorf("answer %s, error %v", answer, err)
+		t.Errorf("upload response = %s (error: %v), want done with 500000 bytes and the body's SHA-256", answer, err)
 	}
 
 	// Send the second half only after the application has reported progress on the first.
@@ -276,7 +280,7 @@ func TestUploadIsReadAsItArrives(t *testing.T) {
 	lines := json.NewDecoder(stream.Body)
 	var first app.Upload
 	if err := lines.Decode(&first); err != nil || first.Done || first.Bytes < 100_000 || first.Bytes > 250_000 {
-		t.Fatalf("progress %+v, error %v", first, err)
+		t.Fatalf("first progress report = %+v (error: %v), want an unfinished upload of 100000 to 250000 bytes", first, err)
 	}
 
 	if err := <-written; err != nil {
@@ -290,12 +294,12 @@ func TestUploadIsReadAsItArrives(t *testing.T) {
 		}
 	}
 	if err := <-written; err != nil || last.Bytes != 500_000 || last.SHA256 != hex.EncodeToString(sum[:]) {
-		t.Errorf("end %+v, error %v", last, err)
+		t.Errorf("final progress report = %+v (error: %v), want 500000 bytes and the body's SHA-256", last, err)
 	}
 
 	began := time.Now()
 	send(t, request(t, http.MethodPost, s.URL+"/upload?rate=100000", bytes.NewReader(body[:20_000])))
 	if took := time.Since(began); took < 80*time.Millisecond { // the first 10,000 bytes are not throttled
-		t.Errorf("20,000 bytes at 100,000/s took %v", took)
+		t.Errorf("uploading 20,000 bytes at 100,000 bytes/s took %v, want at least 80ms", took)
 	}
 }

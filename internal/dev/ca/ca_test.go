@@ -25,13 +25,13 @@ func TestLeafIsVerifiedByTheRoot(t *testing.T) {
 
 	for _, host := range []string{"echo.localhost", "other.localhost", "localhost", "127.0.0.1", "::1"} {
 		if _, err := leaf.Leaf.Verify(x509.VerifyOptions{Roots: a.Pool(), DNSName: host}); err != nil {
-			t.Errorf("%s: %v", host, err)
+			t.Errorf("Verify for the host %s: %v, want success", host, err)
 		}
 	}
 
 	for _, host := range []string{"example.com", "a.b.localhost", "127.0.0.2"} {
 		if _, err := leaf.Leaf.Verify(x509.VerifyOptions{Roots: a.Pool(), DNSName: host}); err == nil {
-			t.Errorf("%s: verified", host)
+			t.Errorf("Verify for the host %s succeeded, want an error", host)
 		}
 	}
 }
@@ -45,12 +45,12 @@ func TestRootSpeaksForLoopbackOnly(t *testing.T) {
 
 	for _, host := range []string{"example.com", "localhost.example.com", "10.0.0.1", "2001:db8::1"} {
 		if _, err := a.Leaf("localhost", host); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: error %v, want Invalid", host, err)
+			t.Errorf("Leaf for %s: got error %v, want Invalid", host, err)
 		}
 	}
 
 	if _, err := a.Leaf(); !fault.Is(err, fault.Invalid) {
-		t.Errorf("no host: error %v, want Invalid", err)
+		t.Errorf("Leaf without a host: got error %v, want Invalid", err)
 	}
 }
 
@@ -65,11 +65,11 @@ func TestPermitWidensANewRoot(t *testing.T) {
 		t.Error(err)
 	}
 	if _, err := a.Leaf("mesh.example"); !fault.Is(err, fault.Invalid) {
-		t.Errorf("mesh.example: error %v, want Invalid", err)
+		t.Errorf("Leaf for mesh.example: got error %v, want Invalid", err)
 	}
 
 	if _, err := ca.Open(t.TempDir(), "10.0.0.0/99"); !fault.Is(err, fault.Invalid) {
-		t.Errorf("bad CIDR: error %v, want Invalid", err)
+		t.Errorf("Open with an invalid CIDR: got error %v, want Invalid", err)
 	}
 }
 
@@ -94,7 +94,7 @@ func TestOpenKeepsTheRoot(t *testing.T) {
 
 	for i, root := range roots {
 		if !bytes.Equal(root, roots[0]) {
-			t.Errorf("opener %d has another root", i)
+			t.Errorf("Open call %d returned a different root than call 0, want the same root", i)
 		}
 	}
 
@@ -104,7 +104,7 @@ func TestOpenKeepsTheRoot(t *testing.T) {
 	}
 	onDisk, err := os.ReadFile(again.CertFile())
 	if err != nil || !bytes.Equal(onDisk, roots[0]) {
-		t.Errorf("root on disk differs (error %v)", err)
+		t.Errorf("the root on disk differs from the root that Open returned (read error: %v)", err)
 	}
 }
 
@@ -133,7 +133,7 @@ func TestFilesHoldOnlyWhatTheirModeAllows(t *testing.T) {
 			t.Fatal(err)
 		}
 		if bytes.Contains(data, []byte("PRIVATE KEY")) != (info.Mode().Perm() == 0o600) {
-			t.Errorf("%s: mode %v", entry.Name(), info.Mode())
+			t.Errorf("mode of %s = %v, want 0600 if and only if it holds a private key", entry.Name(), info.Mode())
 		}
 	}
 
@@ -153,6 +153,6 @@ func TestDamagedRootIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := ca.Open(dir); !fault.Is(err, fault.Invalid) {
-		t.Errorf("error %v, want Invalid", err)
+		t.Errorf("Open with a damaged key file: got error %v, want Invalid", err)
 	}
 }

@@ -25,7 +25,7 @@ func TestSignaturesHaveTheFullWidthThatWineNeeds(t *testing.T) {
 			t.Fatal(err)
 		}
 		if r, s := len(signature.R.Bytes()), len(signature.S.Bytes()); r != 32 || s != 32 {
-			t.Fatalf("r has %d bytes, and s has %d", r, s)
+			t.Fatalf("signature has r of %d bytes and s of %d bytes, want 32 each", r, s)
 		}
 	}
 }

@@ -35,12 +35,13 @@ func TestSignInYieldsVerifiedClaims(t *testing.T) {
 		query := setup.arrived(setup.browser.SignIn(t.Context(), setup.authorizeURL(oauth2.SetAuthURLParam("prompt", "login")),
 			user.Username, user.Password))
 		if query.Get("state") != "the state" {
-			t.Errorf("%s: state %q", user.Username, query.Get("state"))
+			t.Errorf("%s: state = %q, want \"the state\"", user.Username, query.Get("state"))
 		}
 
 		got, token := setup.exchange(query.Get("code"))
 		if got.AuthTime < before || got.AuthTime > time.Now().Unix() {
-			t.Errorf("%s: auth_time %d, signed in at %d", user.Username, got.AuthTime, before)
+			t.Errorf("%s: auth_time = %d, want between the start of the sign-in at %d and now",
+				user.Username, got.AuthTime, before)
 		}
 
 		expect := want[user.Username]
@@ -57,7 +58,8 @@ func TestSignInYieldsVerifiedClaims(t *testing.T) {
 		}
 		var c claims
 		if err := info.Claims(&c); err != nil || !cmp.Equal(c.Groups, expect.Groups) || c.Email != user.Username {
-			t.Errorf("%s: userinfo %+v, error %v", user.Username, c, err)
+			t.Errorf("%s: userinfo = %+v (error: %v), want the same email and groups as in the ID token",
+				user.Username, c, err)
 		}
 	}
 }
@@ -74,22 +76,23 @@ func TestWrongPasswordShowsTheFormAgain(t *testing.T) {
 	} {
 		page, err := setup.browser.SignIn(t.Context(), setup.authorizeURL(), test.username, test.password)
 		if !fault.Is(err, fault.Unauthenticated) || page == nil || page.StatusCode != http.StatusUnauthorized {
-			t.Fatalf("%s: error %v", test.name, err)
+			t.Fatalf("%s: SignIn: got error %v, want Unauthenticated and status 401", test.name, err)
 		}
 
 		forms, err := dev.Forms(page)
 		if err != nil || len(forms) != 1 || forms[0].Alert != "Wrong username or password." {
-			t.Fatalf("%s: forms %+v, error %v", test.name, forms, err)
+			t.Fatalf("%s: Forms = %+v, %v; want one form with the alert \"Wrong username or password.\"",
+				test.name, forms, err)
 		}
 		if forms[0].Fields["username"] != test.username || forms[0].Fields["password"] != "" {
-			t.Errorf("%s: the form came back with %v", test.name, forms[0].Fields)
+			t.Errorf("%s: form fields = %v, want the username kept and the password empty", test.name, forms[0].Fields)
 		}
 
 		// The same form must then accept the correct password.
 		page, err = setup.browser.Submit(t.Context(), page, forms[0],
 			map[string]string{"username": "ANA@example.com ", "password": setup.password("ana@example.com")})
 		if setup.arrived(page, err).Get("code") == "" {
-			t.Errorf("%s: no code after the right password", test.name)
+			t.Errorf("%s: the callback has no code after the correct password, want one", test.name)
 		}
 		setup.provider.EndSessions()
 	}
@@ -144,9 +147,9 @@ func TestRequestsThatAreRefused(t *testing.T) {
 		location, err := page.Location()
 		switch {
 		case test.redirect == "" && (err == nil || page.StatusCode != http.StatusBadRequest):
-			t.Errorf("%s: status %d, location %v", test.name, page.StatusCode, location)
+			t.Errorf("%s: got status %d and location %v, want 400 without a redirect", test.name, page.StatusCode, location)
 		case test.redirect != "" && err != nil:
-			t.Errorf("%s: status %d without location", test.name, page.StatusCode)
+			t.Errorf("%s: got status %d without a Location, want a redirect to the client", test.name, page.StatusCode)
 		case test.redirect != "":
 			answer := location.Query()
 			if location.RawQuery == "" { // the implicit flow's errors travel in the fragment
@@ -155,7 +158,7 @@ func TestRequestsThatAreRefused(t *testing.T) {
 				}
 			}
 			if answer.Get("error") != test.redirect || answer.Get("state") != "the state" || answer.Get("code") != "" {
-				t.Errorf("%s: the client is told %v", test.name, location)
+				t.Errorf("%s: redirect = %v, want the error %v, the state, and no code", test.name, location, test.redirect)
 			}
 		}
 	}
@@ -173,7 +176,7 @@ func TestCodesWorkOnceForWhoAskedAndSoon(t *testing.T) {
 		_, err := config.Exchange(setup.ctx(), code, oauth2.VerifierOption(verifier))
 		var answer *oauth2.RetrieveError
 		if !errors.As(err, &answer) || answer.ErrorCode != want {
-			t.Errorf("%s: error %v, want %s", name, err, want)
+			t.Errorf("%s: Exchange: got error %v, want %s", name, err, want)
 		}
 	}
 
@@ -217,19 +220,19 @@ func TestSessionSparesTheFormUntilItIsAskedForOrOver(t *testing.T) {
 	setup.clock.Add(30)
 	again, _ := setup.exchange(setup.arrived(setup.browser.Get(t.Context(), setup.authorizeURL())).Get("code"))
 	if first.AuthTime != again.AuthTime || first.Subject != again.Subject {
-		t.Errorf("auth_time %d of %s, then %d of %s: want those of the one sign-in", first.AuthTime, first.Subject,
-			again.AuthTime, again.Subject)
+		t.Errorf("auth_time = %d for %s, then %d for %s; want the same values, because the session is reused",
+			first.AuthTime, first.Subject, again.AuthTime, again.Subject)
 	}
 
 	if setup.arrived(setup.browser.Get(t.Context(), setup.authorizeURL(param("prompt", "none")))).Get("code") == "" {
-		t.Error("prompt=none: no code despite the session")
+		t.Error("prompt=none with a session returned no code, want one")
 	}
 	for name, shown := range map[string]bool{
 		"max_age=3600": showsForm(param("max_age", "3600")),
 		"no parameter": showsForm(),
 	} {
 		if shown {
-			t.Errorf("%s: form despite the session", name)
+			t.Errorf("%s: the login form is shown, want the session reused", name)
 		}
 	}
 
@@ -240,13 +243,13 @@ func TestSessionSparesTheFormUntilItIsAskedForOrOver(t *testing.T) {
 		"max_age=0":             showsForm(param("max_age", "0")),
 	} {
 		if !shown {
-			t.Errorf("%s: no form", name)
+			t.Errorf("%s: the login form is not shown, want it shown", name)
 		}
 	}
 
 	setup.clock.Add(15 * 60)
 	if !showsForm() {
-		t.Error("no form after the session's end")
+		t.Error("the login form is not shown after the session expired, want it shown")
 	}
 }
 
@@ -272,22 +275,22 @@ func TestWhoIsSignedInCanBeChosen(t *testing.T) {
 	selectAccount := oauth2.SetAuthURLParam("prompt", "select_account")
 	page, forms := choose(selectAccount)
 	if len(forms) != 2 {
-		t.Fatalf("%d forms, want one for another account and one for ana's", len(forms))
+		t.Fatalf("the account chooser has %d forms, want 2: one for another account and one for ana", len(forms))
 	}
 	chosen, _ := setup.exchange(setup.arrived(setup.browser.Submit(t.Context(), page, forms[1], nil)).Get("code"))
 	if chosen.Subject != first.Subject || chosen.AuthTime != first.AuthTime {
-		t.Errorf("chose %+v, want %+v", chosen, first)
+		t.Errorf("claims after choosing the account = %+v, want the subject and auth_time of %+v", chosen, first)
 	}
 
 	if _, forms := choose(selectAccount, oauth2.SetAuthURLParam("max_age", "0")); len(forms) != 1 {
-		t.Error("a sign-in that is too old can be chosen")
+		t.Error("the account chooser offers a session that is older than max_age, want only the login form")
 	}
 
 	page, login := choose(oauth2.SetAuthURLParam("prompt", "login"))
 	forms[1].Fields["request"] = login[0].Fields["request"]
 	if arrived, err := setup.browser.Submit(t.Context(), page, forms[1], nil); err != nil ||
 		arrived.StatusCode != http.StatusUnauthorized {
-		t.Errorf("where a password was asked for, none is needed: %v %v", arrived, err)
+		t.Errorf("choosing the account for a prompt=login request: got %v, %v; want status 401", arrived, err)
 	}
 }
 
@@ -317,29 +320,31 @@ func TestEndSessionSignsOut(t *testing.T) {
 	page, err := setup.browser.Get(t.Context(), setup.provider.Issuer()+"/end_session?"+
 		url.Values{"id_token_hint": {idToken}, "post_logout_redirect_uri": {back}, "state": {"s"}}.Encode())
 	if err != nil || page.Request.URL.String() != back+"?state=s" {
-		t.Fatalf("arrived at %v, error %v", page.Request.URL, err)
+		t.Fatalf("URL after end_session = %v (error: %v), want the post-logout redirect URI with the state",
+			page.Request.URL, err)
 	}
 
 	if !signedOut() {
-		t.Error("still signed in")
+		t.Error("the browser is still signed in after end_session, want the login form")
 	}
 	if _, err := setup.oidc.UserInfo(setup.ctx(), oauth2.StaticTokenSource(token)); err == nil {
-		t.Error("the access token still works")
+		t.Error("the access token still works after end_session, want it rejected")
 	}
 
 	signIn()
 	if page, err = setup.browser.Get(t.Context(), setup.provider.Issuer()+"/end_session"); err != nil ||
 		page.Request.URL.Path != "/signed_out" {
-		t.Fatalf("arrived at %v, error %v", page.Request.URL, err)
+		t.Fatalf("URL after end_session without parameters = %v (error: %v), want /signed_out", page.Request.URL, err)
 	}
 	if !signedOut() {
-		t.Error("still signed in")
+		t.Error("the browser is still signed in after end_session without parameters, want the login form")
 	}
 
 	page, err = setup.browser.Get(t.Context(), setup.provider.Issuer()+"/end_session?"+
 		url.Values{"client_id": {"iapmesh"}, "post_logout_redirect_uri": {"https://evil.localhost/"}}.Encode())
 	if err != nil || page.StatusCode != http.StatusBadRequest {
-		t.Errorf("foreign post_logout_redirect_uri: status %d, error %v", page.StatusCode, err)
+		t.Errorf("end_session with a foreign post_logout_redirect_uri: status = %d (error: %v), want 400",
+			page.StatusCode, err)
 	}
 }
 
@@ -352,7 +357,7 @@ func TestFormsFromElsewhereAreRefused(t *testing.T) {
 	}
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		t.Fatalf("forms %v, error %v", forms, err)
+		t.Fatalf("Forms = %v, %v; want one form", forms, err)
 	}
 
 	values := url.Values{"request": {forms[0].Fields["request"]}, "username": {"ana@example.com"},
@@ -373,7 +378,8 @@ func TestFormsFromElsewhereAreRefused(t *testing.T) {
 		}
 		answer.Body.Close()
 		if answer.StatusCode != http.StatusForbidden || len(answer.Cookies()) != 0 {
-			t.Errorf("%v: status %d, cookies %v", header, answer.StatusCode, answer.Cookies())
+			t.Errorf("POST with %v: got status %d and cookies %v, want 403 and no cookies",
+				header, answer.StatusCode, answer.Cookies())
 		}
 	}
 }
@@ -389,7 +395,7 @@ func TestThePageSaysWhatItIsAndTellsNoPassword(t *testing.T) {
 
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 || forms[0].Fields["username"] != "bob@example.com" {
-		t.Errorf("forms %+v, error %v: want the hinted username filled in", forms, err)
+		t.Errorf("Forms = %+v, %v; want one form with the hinted username filled in", forms, err)
 	}
 
 	body, err := io.ReadAll(page.Body)
@@ -405,14 +411,15 @@ func TestThePageSaysWhatItIsAndTellsNoPassword(t *testing.T) {
 
 	for _, u := range setup.provider.Users() {
 		if len(u.Password) < 16 || strings.Contains(string(body), u.Password) {
-			t.Errorf("%s: the password is short or shown", u.Username)
+			t.Errorf("the password of %s is shorter than 16 characters or appears on the page, want neither", u.Username)
 		}
 	}
 
 	policy := page.Header.Get("Content-Security-Policy")
 	if !strings.Contains(policy, "form-action 'self' https://*.localhost:*;") ||
 		strings.Contains(policy, "unsafe") {
-		t.Errorf("policy %q", policy)
+		t.Errorf("Content-Security-Policy = %q, want form-action limited to self and *.localhost, and no unsafe source",
+			policy)
 	}
 }
 
@@ -425,7 +432,7 @@ func TestDirectoryKeepsKeyAndPasswords(t *testing.T) {
 		p.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "https://127.0.0.1:1/keys", nil))
 		var set struct{ Keys []map[string]string }
 		if err := json.Unmarshal(w.Body.Bytes(), &set); err != nil || len(set.Keys) != 1 || set.Keys[0]["d"] != "" {
-			t.Fatalf("key set %s, error %v", w.Body, err)
+			t.Fatalf("JWKS = %s (error: %v), want exactly one public key", w.Body, err)
 		}
 		return set.Keys[0]["kid"] + set.Keys[0]["n"]
 	}
@@ -443,19 +450,19 @@ func TestDirectoryKeepsKeyAndPasswords(t *testing.T) {
 		t.Errorf("users (-first +second):\n%s", diff)
 	}
 	if keys(first) != keys(second) {
-		t.Error("another signing key after a restart")
+		t.Error("the signing key changed after a restart, want the same key")
 	}
 
 	path := filepath.Join(dir, "dev-idp.json")
 	if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
-		t.Errorf("mode %v, error %v", info.Mode(), err)
+		t.Errorf("mode of dev-idp.json = %v (error: %v), want 0600", info.Mode(), err)
 	}
 
 	if err := os.WriteFile(path, []byte(`{"signing_key":"damaged"}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := idp.New(config); !fault.Is(err, fault.Invalid) {
-		t.Errorf("damaged file: error %v, want Invalid", err)
+		t.Errorf("New with a damaged state file: got error %v, want Invalid", err)
 	}
 }
 
@@ -476,7 +483,7 @@ func TestConfigurationIsChecked(t *testing.T) {
 		config := idp.Config{Issuer: "https://127.0.0.1:1", ClientID: "c", ClientSecret: "s"}
 		change(&config)
 		if _, err := idp.New(config); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: error %v, want Invalid", name, err)
+			t.Errorf("%s: New: got error %v, want Invalid", name, err)
 		}
 	}
 }

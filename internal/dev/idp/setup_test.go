@@ -104,7 +104,7 @@ func (setup *testSetup) password(username string) string {
 			return u.Password
 		}
 	}
-	setup.t.Fatalf("no user %s", username)
+	setup.t.Fatalf("the provider has no user %s", username)
 	return ""
 }
 
@@ -131,7 +131,8 @@ func (setup *testSetup) arrived(page *http.Response, err error) url.Values {
 		setup.t.Fatal(err)
 	}
 	if page.Request.URL.Path != "/.iapmesh/callback" {
-		setup.t.Fatalf("arrived at %s with %d: %s", page.Request.URL, page.StatusCode, body)
+		setup.t.Fatalf("the browser ended at %s with status %d, want the callback: %s",
+			page.Request.URL, page.StatusCode, body)
 	}
 
 	query, err := url.ParseQuery(string(body))
@@ -166,7 +167,7 @@ func (setup *testSetup) exchange(code string) (claims, *oauth2.Token) {
 	}
 
 	if verified.Nonce != "the nonce" {
-		setup.t.Errorf("nonce %q", verified.Nonce)
+		setup.t.Errorf("nonce = %q, want \"the nonce\"", verified.Nonce)
 	}
 	if err := verified.VerifyAccessToken(token.AccessToken); err != nil {
 		setup.t.Error(err)

@@ -28,13 +28,13 @@ func TestStepUp(t *testing.T) {
 		}
 
 		if got := signIn(); got != " pwd" {
-			t.Errorf("policy %d, not asked: %q", policy, got)
+			t.Errorf("policy %d: acr and amr without acr_values = %q, want \" pwd\"", policy, got)
 		}
 		if got := signIn(oauth2.SetAuthURLParam("acr_values", "phr phrh")); got != want {
-			t.Errorf("policy %d: %q, want %q", policy, got, want)
+			t.Errorf("policy %d: result of a sign-in with acr_values = %q, want %q", policy, got, want)
 		}
 		if got := signIn(); policy == idp.Deliver && got != want {
-			t.Errorf("the session has %q, want %q", got, want)
+			t.Errorf("acr and amr of the session after the step-up = %q, want %q", got, want)
 		}
 	}
 }

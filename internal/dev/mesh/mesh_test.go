@@ -37,7 +37,7 @@ func stillborn(t *testing.T, dir string, port int) error {
 	t.Helper()
 	program, err := exec.LookPath("false")
 	if err != nil {
-		t.Skip("this machine lacks the program false")
+		t.Skip("the program false is not installed")
 	}
 	m, err := mesh.New(mesh.Config{DataDir: dir, BasePort: port, Binary: program, CADir: t.TempDir(),
 		Out: &bytes.Buffer{}, Log: &bytes.Buffer{}})
@@ -52,10 +52,10 @@ func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
 	dir, port := t.TempDir(), base(t)
 	err := stillborn(t, dir, port)
 	if err == nil || !strings.Contains(err.Error(), "has stopped (exit status 1)") {
-		t.Fatalf("Run: %v", err)
+		t.Fatalf("Run: got error %v, want \"has stopped (exit status 1)\"", err)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "dev.json")); !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("dev.json of a mesh that was never ready: %v", err)
+		t.Errorf("Stat of dev.json for a mesh that was never ready: got error %v, want ErrNotExist", err)
 	}
 
 	for i, region := range []string{"eu-west", "us-east", "ap-south"} {
@@ -71,7 +71,7 @@ func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
 		}
 
 		if err := c.Validate(); err != nil {
-			t.Errorf("%s: %v", file, err)
+			t.Errorf("Validate of %s: %v", file, err)
 		}
 		// The port offsets match the dev.json example in docs/protocols.md: 17443, 17946, 18443, 19464.
 		want := node.Listen{Mesh: local(port + i), Gossip: local(port + 503 + i), Proxy: local(port + 1000 + i),
@@ -80,7 +80,8 @@ func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
 			t.Errorf("%s listens on %+v, want %+v", region, c.Listen, want)
 		}
 		if c.Region != region || c.HasRole("aggregator") != (i == 0) || (len(c.Join.Addresses) == 0) != (i == 0) {
-			t.Errorf("%s: region %s, roles %v, joins at %v", file, c.Region, c.Roles, c.Join.Addresses)
+			t.Errorf("%s: region %s, roles %v, join addresses %v; want the directory's region, and only the first node to be an aggregator and have no join address",
+				file, c.Region, c.Roles, c.Join.Addresses)
 		}
 	}
 
@@ -90,7 +91,7 @@ func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
 			t.Fatal(err)
 		}
 		if info.Mode().Perm() != 0o600 {
-			t.Errorf("%s has mode %04o", name, info.Mode().Perm())
+			t.Errorf("mode of %s = %04o, want 0600", name, info.Mode().Perm())
 		}
 	}
 }
@@ -107,7 +108,7 @@ func TestADirectoryKeepsItsPorts(t *testing.T) {
 
 	if err := stillborn(t, dir, 28443); !fault.Is(err, fault.Conflict) ||
 		!strings.Contains(err.Error(), "27443") {
-		t.Errorf("another base port: %v", err)
+		t.Errorf("Run with another base port: got error %v, want Conflict that names 27443", err)
 	}
 
 	if err := os.WriteFile(filepath.Join(dir, "dev-mesh.json"), []byte(`{"base_port": `), 0o600); err != nil {
@@ -115,7 +116,7 @@ func TestADirectoryKeepsItsPorts(t *testing.T) {
 	}
 	if err := stillborn(t, dir, 0); !fault.Is(err, fault.Invalid) ||
 		!strings.Contains(err.Error(), "dev-mesh.json") {
-		t.Errorf("a damaged file: %v", err)
+		t.Errorf("Run with a damaged state file: got error %v, want Invalid that names dev-mesh.json", err)
 	}
 }
 
@@ -124,7 +125,7 @@ func TestATakenPortIsNamed(t *testing.T) {
 	port := base(t)
 	l, err := net.Listen("tcp", local(port+1001))
 	if err != nil {
-		t.Skipf("another took the port meanwhile: %v", err)
+		t.Skipf("another process took the port in the meantime: %v", err)
 	}
 	defer l.Close()
 
@@ -132,20 +133,21 @@ func TestATakenPortIsNamed(t *testing.T) {
 	err = stillborn(t, dir, port)
 	if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), fmt.Sprint(port+1001)) ||
 		!strings.Contains(err.Error(), "choose other ports with --base-port") {
-		t.Errorf("Run: %v", err)
+		t.Errorf("Run with a port in use: got error %v, want Unavailable that names the port and suggests --base-port", err)
 	}
 
 	// Following the advice must work in the same directory: Run gets as far as starting a node.
 	other := base(t)
 	if err := stillborn(t, dir, other); err == nil || !strings.Contains(err.Error(), "has stopped") {
-		t.Fatalf("Run with other ports: %v", err)
+		t.Fatalf("Run with other ports: got error %v, want \"has stopped\"", err)
 	}
 
 	// Now the directory has a mesh, and --base-port alone would be refused.
 	defer must.Get(net.Listen("tcp", local(other))).Close()
 	if err := stillborn(t, dir, 0); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "another --data-dir") {
-		t.Errorf("Run of an existing mesh: %v", err)
+		t.Errorf("Run of an existing mesh with a port in use: got error %v, want Unavailable that suggests another --data-dir",
+			err)
 	}
 }
 
@@ -155,15 +157,16 @@ func TestBasePorts(t *testing.T) {
 		_, err := mesh.New(mesh.Config{BasePort: port, Binary: "x", CADir: "x", Out: &bytes.Buffer{},
 			Log: &bytes.Buffer{}})
 		if !fault.Is(err, fault.Invalid) {
-			t.Errorf("base port %d: %v", port, err)
+			t.Errorf("New with base port %d: got error %v, want Invalid", port, err)
 		}
 	}
 
 	if port, err := mesh.FreeBasePort(3000); err != nil || port == 3000 {
-		t.Errorf("a free base port from 3000 on: %d, %v; browsers refuse 3000's port 6000", port, err)
+		t.Errorf("FreeBasePort(3000) = %d, %v; want another port, because base port 3000 uses port 6000, which browsers block",
+			port, err)
 	}
 	if mesh.DefaultBasePort != 17443 {
-		t.Errorf("the default is %d; dev.json's example in docs/protocols.md says 17443", mesh.DefaultBasePort)
+		t.Errorf("DefaultBasePort = %d, want 17443 as in the dev.json example in docs/protocols.md", mesh.DefaultBasePort)
 	}
 }
 
@@ -189,7 +192,7 @@ func TestDescription(t *testing.T) {
 	read, err := mesh.Read(file)
 	if err != nil || read.Regions[0].PID != 4242 || read.Provider.Users[0].Groups[0] != "engineering" ||
 		read.MeshYAML != "/m" {
-		t.Errorf("Read: %+v, %v", read, err)
+		t.Errorf("Read = %+v, %v; want the example's pid, groups and mesh_yaml", read, err)
 	}
 
 	again, err := json.Marshal(read)

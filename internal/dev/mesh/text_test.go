@@ -19,16 +19,17 @@ func TestLinesOfSeveralProcessesDoNotMix(t *testing.T) {
 		text string
 	}{{a, "one"}, {b, "two\nthr"}, {a, " more\n\nx\n"}, {b, "ee\n"}} {
 		if n, err := w.to.Write([]byte(w.text)); n != len(w.text) || err != nil {
-			t.Fatalf("Write(%q) = %d, %v", w.text, n, err)
+			t.Fatalf("Write(%q) = %d, %v; want the full length and no error", w.text, n, err)
 		}
 	}
 	if want := "b │ two\na │ one more\na │ \na │ x\nb │ three\n"; out.String() != want {
-		t.Errorf("got %q, want %q", out.String(), want)
+		t.Errorf("output = %q, want %q", out.String(), want)
 	}
 
 	out.Reset()
 	if _, err := a.Write(bytes.Repeat([]byte("y"), maxLine+1)); err != nil || out.Len() < maxLine {
-		t.Errorf("a line without end: %d bytes came out, %v", out.Len(), err)
+		t.Errorf("output for an overlong line without a newline = %d bytes (error: %v), want at least maxLine",
+			out.Len(), err)
 	}
 }
 
@@ -36,12 +37,13 @@ func TestQuoteIsWhatAShellTakesApart(t *testing.T) {
 	t.Parallel()
 	shell, err := exec.LookPath("sh")
 	if err != nil {
-		t.Skip("this machine lacks sh")
+		t.Skip("sh is not installed")
 	}
 	for _, word := range []string{"plain", "", "a b", "it's", "$HOME", "a;b", "*", "\\", "ü", `"`} {
 		out, err := exec.CommandContext(t.Context(), shell, "-c", "printf %s "+quote(word)).Output()
 		if err != nil || string(out) != word {
-			t.Errorf("%q quoted is %s, which a shell reads as %q (%v)", word, quote(word), out, err)
+			t.Errorf("quote(%q) = %s, which the shell reads as %q (error: %v), want the original word",
+				word, quote(word), out, err)
 		}
 	}
 }
@@ -63,7 +65,7 @@ func TestMeshYAML(t *testing.T) {
 
 	docs, err := resource.Parse("mesh.yaml", text)
 	if err != nil {
-		t.Fatalf("%v\n%s", err, text)
+		t.Fatalf("parse the rendered template: %v\n%s", err, text)
 	}
 	c, err := resource.Compile(docs, regions[:])
 	if err != nil {
@@ -71,11 +73,11 @@ func TestMeshYAML(t *testing.T) {
 	}
 
 	if r := c.Match(BillingHost, "/x"); r == nil || r.Name != "billing" {
-		t.Errorf("billing is served by %v", r)
+		t.Errorf("route for the billing host = %v, want billing", r)
 	}
 	if p := c.Providers[providerName]; p == nil || strings.TrimSpace(p.OIDC.CA) != strings.TrimSpace(testCA) ||
 		p.OIDC.ClientSecret.Secret != secretName {
-		t.Errorf("provider: %+v", p)
+		t.Errorf("provider = %+v, want the test CA and the client secret's name", p)
 	}
 }
 

@@ -21,7 +21,7 @@ func TestThePolicyAllowsThePagesOwnStyle(t *testing.T) {
 	_, rest, ok := strings.Cut(body, "<style>")
 	css, _, closed := strings.Cut(rest, "</style>")
 	if !ok || !closed {
-		t.Fatalf("no style in %s", body)
+		t.Fatalf("the page has no <style> element: %s", body)
 	}
 
 	sum := sha256.Sum256([]byte(css))
@@ -31,10 +31,10 @@ func TestThePolicyAllowsThePagesOwnStyle(t *testing.T) {
 		t.Errorf("policy %q lacks %q: a browser would show the page without its style", policy, want)
 	}
 	if !strings.Contains(policy, "form-action 'self';") || !strings.Contains(policy, "default-src 'none';") {
-		t.Errorf("policy %q", policy)
+		t.Errorf("Content-Security-Policy = %q, want form-action 'self' and default-src 'none'", policy)
 	}
 
 	if w.Code != http.StatusTeapot || !strings.Contains(body, "<p>&lt;b&gt;</p>") {
-		t.Errorf("status %d, body %s", w.Code, body)
+		t.Errorf("got status %d and body %s, want 418 and the escaped text", w.Code, body)
 	}
 }

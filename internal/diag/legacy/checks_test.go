@@ -33,7 +33,7 @@ func TestChecksOfRelease05(t *testing.T) {
 		legacy.Check(c) // the CLI calls Check a second time, which must change nothing
 
 		if got := fmt.Sprintf("%s %s %v %t", node, c.Code, c.Objects, c.Incomplete); got != tc.want {
-			t.Errorf("%s: %s: got %q, want %q", tc.object, tc.cause, got, tc.want)
+			t.Errorf("Check for %q with cause %q = %q, want %q", tc.object, tc.cause, got, tc.want)
 		}
 	}
 }

@@ -33,7 +33,7 @@ func TestErrorsOfRelease05(t *testing.T) {
 	} {
 		info := fault.InfoOf(legacy.Error(fault.FromStatus(status.Error(tc.status, tc.text))))
 		if got := strings.Join(append([]string{info.Code}, info.Objects...), " "); got != tc.want {
-			t.Errorf("%s: got %q, want %q", tc.text, got, tc.want)
+			t.Errorf("code and objects for the error %q = %q, want %q", tc.text, got, tc.want)
 		}
 	}
 }

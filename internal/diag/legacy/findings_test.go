@@ -53,7 +53,7 @@ func TestFindingsOfOlderLeaders(t *testing.T) {
 			got += " unproven"
 		}
 		if got != c.want || f.Text != c.text {
-			t.Errorf("%s: got %s, want %s", c.text, got, c.want)
+			t.Errorf("finding for the warning %q = %s, want %s and unchanged text", c.text, got, c.want)
 		}
 	}
 }
@@ -62,7 +62,7 @@ func TestFindingsOfCurrentLeadersAreUnchanged(t *testing.T) {
 	t.Parallel()
 	const text = "Policy/p: and 1 more value"
 	if got := legacy.Findings([]*iapmeshv1.Finding{{Code: "omitted", Text: text}}, []string{text}); len(got) != 1 || got[0].Unproven {
-		t.Error(got)
+		t.Errorf("Findings = %v, want the one finding unchanged, with Unproven false", got)
 	}
 }
 
@@ -75,9 +75,10 @@ func TestAccessTermsOfOlderNodes(t *testing.T) {
 		Access: []*iapmeshv1.Access{{Terms: []*iapmeshv1.AccessTerm{members}}}})
 
 	if !anyone.Anyone || anyone.NeedsSignIn || anyone.Groups != nil {
-		t.Error(anyone)
+		t.Errorf("term for anyone = %v, want Anyone set, without NeedsSignIn or groups", anyone)
 	}
 	if members.Anyone || !members.NeedsSignIn || !slices.Equal(members.Groups, []string{"okta/a b", "okta/c"}) {
-		t.Error(members)
+		t.Errorf("term for group members = %v, want NeedsSignIn and the groups \"okta/a b\" and \"okta/c\", without Anyone",
+			members)
 	}
 }

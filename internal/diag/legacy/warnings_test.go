@@ -35,7 +35,7 @@ func TestWarningsOfRelease05(t *testing.T) {
 		w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind(kind), Subject: tc.subject, Text: tc.text}
 		legacy.Warning(w)
 		if got := fmt.Sprintf("%s %v %t", w.Code, w.Objects, w.Incomplete); got != tc.want {
-			t.Errorf("%s: got %s, want %s", tc.text, got, tc.want)
+			t.Errorf("code, objects and Incomplete for the warning %q = %s, want %s", tc.text, got, tc.want)
 		}
 	}
 }
@@ -44,6 +44,6 @@ func TestUpstreamCodeOverridesText(t *testing.T) {
 	t.Parallel()
 	f := &iapmeshv1.FailingUpstream{Code: diag.WarnUpstreamDown, Error: "the mesh cannot log in: refused"}
 	if code, _ := legacy.FailingUpstream(f); code != f.Code {
-		t.Errorf("got %s, want %s", code, f.Code)
+		t.Errorf("FailingUpstream code = %s, want %s", code, f.Code)
 	}
 }

@@ -40,7 +40,8 @@ func TestLiteralCredentials(t *testing.T) {
 		got := sideeffect.LiteralCredentials(route{}, map[string]string{name: value})
 
 		if (len(got) == 1) != want || want && strings.Contains(got[0].String(), value) {
-			t.Errorf("%s: got %v", header, got)
+			t.Errorf("findings for the header %q = %v, want a finding = %v, and never the header's value in it",
+				header, got, want)
 		}
 	}
 }

@@ -20,12 +20,13 @@ func TestLimitReportShortensOnlyLongLists(t *testing.T) {
 
 	warn.LimitReport(report)
 	if !long.Incomplete || !hosts.Incomplete || short.Incomplete || min(len(long.Objects), len(hosts.Hosts)) < 500 {
-		t.Errorf("kept %d routes, %d hosts and %v", len(long.Objects), len(hosts.Hosts), short)
+		t.Errorf("LimitReport kept %d routes, %d hosts and the short warning %v; want at least 500 of each, and only the long lists marked incomplete",
+			len(long.Objects), len(hosts.Hosts), short)
 	}
 
 	report.AnsweringUpstreams = make([]byte, 50<<10)
 	warn.LimitReport(report)
 	if size := proto.Size(report); size > 64<<10 {
-		t.Errorf("the leader would reject a report of %d bytes", size)
+		t.Errorf("report size = %d bytes, want at most 64 KiB, or the leader rejects it", size)
 	}
 }

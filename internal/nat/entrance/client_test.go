@@ -54,7 +54,7 @@ func TestWhereASiteConnects(t *testing.T) {
 			_, err = client.Dial(t.Context(), peer.Destination{})
 		}
 		if got := strings.Join(dialed, " "); got != c.want || strings.Contains(err.Error(), "secret") {
-			t.Errorf("%v: it dialed %q, want %q: %v", c.env, got, c.want, err)
+			t.Errorf("environment %v: dialed %q, want %q, and no password in the error: %v", c.env, got, c.want, err)
 		}
 	}
 }
@@ -110,7 +110,8 @@ func TestErrorsSayWhatToDo(t *testing.T) {
 		_, err = client.Dial(t.Context(), peer.Destination{})
 		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), c.want) ||
 			strings.Contains(err.Error(), "secret") {
-			t.Errorf("%s by %q: %v, want %q", c.address, c.proxy, err, c.want)
+			t.Errorf("Dial to %s through the proxy %q: got error %v, want Unavailable that contains %q and no password",
+				c.address, c.proxy, err, c.want)
 		}
 	}
 }

@@ -187,7 +187,8 @@ func TestBytesAndTheAddressArePassedOn(t *testing.T) {
 		for _, from := range []string{somewhere, "[2001:db8:1111:2222:3333:4444:5555:6666]:65535"} {
 			c := w.open(from, w.site)
 			if !echoes(c, 1) || !echoes(c, 1<<20) || w.caller.Load() != from {
-				t.Errorf("from %s: the node saw %v", from, w.caller.Load())
+				t.Errorf("connection from %s: the node saw the address %v; want the same address and all bytes echoed",
+					from, w.caller.Load())
 			}
 		}
 	})
@@ -208,7 +209,8 @@ func TestWhereTheEntranceLeads(t *testing.T) {
 				w.asked.Store("")
 				_, err := w.dial(somewhere, id, c.node)
 				if w.asked.Load() != want || (err == nil) != (want != "") {
-					t.Errorf("%q, a site: %t: it dialed %q, want %q: %v", c.node, id == w.site, w.asked.Load(), want, err)
+					t.Errorf("destination %q (trusted site: %t): the proxy dialed %q, want %q (error: %v)",
+						c.node, id == w.site, w.asked.Load(), want, err)
 				}
 			}
 		}
@@ -226,7 +228,8 @@ func TestEitherNodeEndsConnectionsWhileTheEntranceIsOff(t *testing.T) {
 			time.Sleep(time.Minute)
 			if _, err := w.dial(somewhere, w.site, "control"); echoes(c, 1) || err == nil ||
 				!strings.Contains(err.Error(), want) {
-				t.Errorf("want the old connection ended and %q for a new one: %v", want, err)
+				t.Errorf("after the entrance was disabled: want the old connection closed and the error %q for a new one, got error %v",
+					want, err)
 			}
 			on.Store(true)
 		}
@@ -244,7 +247,7 @@ func TestAnonymousCallersAreBoundedInNumber(t *testing.T) {
 		}
 		synctest.Wait()
 		if echoes(first, 1) || !echoes(other, 1) {
-			t.Error("want the oldest of one address ended, and no other")
+			t.Error("wrong connection closed at the per-address limit, want only the oldest connection of that address closed")
 		}
 
 		for i := range 256 - 64 {
@@ -252,7 +255,7 @@ func TestAnonymousCallersAreBoundedInNumber(t *testing.T) {
 		}
 		synctest.Wait()
 		if echoes(other, 1) || !echoes(site, 1) {
-			t.Error("want the oldest of all ended, and not the site")
+			t.Error("wrong connection closed at the total limit, want the oldest anonymous connection closed and the site's connection open")
 		}
 	})
 }
@@ -269,19 +272,19 @@ func TestOnlyTrustedSitesHaveNoBoundsInTimeAndBytes(t *testing.T) {
 		w.publish()
 
 		if echoes(w.open(somewhere, nil), 9<<20) || !echoes(c, 9<<20) {
-			t.Error("want bytes bounded for the stranger, and not for the site")
+			t.Error("wrong byte limit: want 9 MiB refused for an anonymous caller, and allowed for the site")
 		}
 
 		time.Sleep(61 * time.Second)
 		if echoes(stranger, 1) || !echoes(c, 1) {
-			t.Error("want time bounded for the stranger, and not for the site")
+			t.Error("wrong time limit: want the anonymous connection closed after 61s, and the site's connection open")
 		}
 
 		site.State = keyring.NodeRevoked
 		w.publish()
 		time.Sleep(61 * time.Second)
 		if echoes(c, 1) {
-			t.Error("a revoked site stays")
+			t.Error("the revoked site's connection is still open after 61s, want it closed")
 		}
 	})
 }
@@ -297,13 +300,13 @@ func TestASiteOutsideOfItsAddressesIsAnonymous(t *testing.T) {
 
 		for from, want := range map[string]bool{somewhere: true, elsewhere: false} {
 			if _, err := w.dial(from, w.site, "proxy"); (err == nil) != want {
-				t.Errorf("from %s to a proxy: %v", from, err)
+				t.Errorf("dial from %s to a proxy: got error %v, want success = %v", from, err, want)
 			}
 		}
 
 		time.Sleep(61 * time.Second)
 		if !echoes(inside, 1) || echoes(outside, 1) {
-			t.Error("want time bounded outside of the addresses of its key, and not inside")
+			t.Error("wrong time limit: want the connection from outside the key's CIDRs closed after 61s, and the one from inside open")
 		}
 	})
 }
@@ -318,7 +321,7 @@ func TestNothingIsKeptOfConnectionsThatHaveEnded(t *testing.T) {
 		w.publish()
 
 		if atProxy, atNode := w.proxy.Entries(), w.node.Entries(); atProxy+atNode != 0 {
-			t.Errorf("%d entries at the proxy, %d at the node", atProxy, atNode)
+			t.Errorf("entries left = %d at the proxy and %d at the node, want none", atProxy, atNode)
 		}
 	})
 }
@@ -373,10 +376,10 @@ func TestASiteMovesBeforeItEndsConnections(t *testing.T) {
 			usedEnded, callsEnded, firstEnded, secondEnded := reading(used), reading(calls), reading(first), reading(second)
 
 			if !isClosed(callsEnded) || !isClosed(firstEnded) || isClosed(secondEnded) || isClosed(moving) {
-				t.Error("want calls and one spare connection to end at once, and no other")
+				t.Error("wrong connections closed when the proxy began to leave, want only the mesh connection and one spare closed")
 			}
 			if _, err := w.dial(somewhere, w.site, "control"); err == nil {
-				t.Error("the proxy takes a new connection")
+				t.Error("the leaving proxy accepted a new connection, want it refused")
 			}
 
 			if hasOther {
@@ -386,7 +389,7 @@ func TestASiteMovesBeforeItEndsConnections(t *testing.T) {
 				time.Sleep(3 * time.Second)
 			}
 			if !isClosed(secondEnded) || !isClosed(moving) || isClosed(usedEnded) || isClosed(left) {
-				t.Error("want the other spare connection ended, and the proxy to wait for the one in use")
+				t.Error("wrong state after the site moved or gave up: want the second spare closed, and the proxy still waiting for the connection in use")
 			}
 
 			if hasOther {
@@ -395,7 +398,8 @@ func TestASiteMovesBeforeItEndsConnections(t *testing.T) {
 			<-left
 			if took := time.Since(began); took.Round(time.Second) != map[bool]time.Duration{false: 10 * time.Second}[hasOther] ||
 				!isClosed(usedEnded) {
-				t.Errorf("the proxy has waited %s", took)
+				t.Errorf("the proxy took %s to leave, want 0s if the site moved and otherwise 10s, with the used connection closed",
+					took)
 			}
 		})
 	}
@@ -411,7 +415,7 @@ func TestEachMoveOfASiteHasItsWholeTime(t *testing.T) {
 		use := func() (moving <-chan struct{}) {
 			c, err := client.Dial(t.Context(), peer.Destination{Node: "control", Proto: peer.ProtoReverse, Identity: at.site})
 			if err != nil || !echoes(c, 1) {
-				t.Fatal("no connection: ", err)
+				t.Fatalf("cannot open a working connection: %v", err)
 			}
 			reading(c)
 			return entrance.Linger(c)
@@ -428,11 +432,11 @@ func TestEachMoveOfASiteHasItsWholeTime(t *testing.T) {
 		time.Sleep(2 * time.Second)
 
 		if isClosed(moving) {
-			t.Error("the site lets go after two seconds, without a new connection")
+			t.Error("the site released its connection after 2s without a replacement, want it to wait 3s")
 		}
 		time.Sleep(time.Second)
 		if !isClosed(moving) {
-			t.Error("the site waits longer than three seconds")
+			t.Error("the site still holds its connection after 3s, want it released")
 		}
 	})
 }

@@ -20,7 +20,7 @@ func FuzzText(f *testing.F) {
 
 		var again bytes.Buffer
 		if err := writeText(&again, text); err != nil || !bytes.Equal(again.Bytes(), data[:len(data)-r.Len()]) {
-			t.Errorf("%q of %q: %v", text, data, err)
+			t.Errorf("readText = %q for the input %q, but writeText does not reproduce the input (error: %v)", text, data, err)
 		}
 	})
 }
@@ -37,7 +37,7 @@ func FuzzFrames(f *testing.F) {
 
 		c := &frames{r: iotest.OneByteReader(bytes.NewReader(data)), empty: func() error { return nil }}
 		if got, err := io.ReadAll(c); err != nil || !bytes.Equal(got, want) {
-			t.Errorf("%q, want %q: %v", got, want, err)
+			t.Errorf("frame payloads = %q, want %q (error: %v)", got, want, err)
 		}
 	})
 }
@@ -53,7 +53,8 @@ func FuzzAnswerOfTheHTTPProxy(f *testing.F) {
 		}{bytes.NewReader(data), io.Discard}, nil, "sites.test:443")
 		if err == nil && !bytes.HasPrefix(data, []byte("HTTP/")) ||
 			err != nil && bytes.Contains([]byte(err.Error()), []byte("secret")) {
-			t.Errorf("%q: %v", data, err)
+			t.Errorf("askProxy with the response %q: got error %v, want success only for HTTP, and no response text in the error",
+				data, err)
 		}
 	})
 }

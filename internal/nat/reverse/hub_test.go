@@ -56,7 +56,7 @@ func TestWhomARelayRefuses(t *testing.T) {
 		go newHub(t, m).ServeRelayed(t.Context(), atRelay)
 		io.WriteString(caller, "c\x06site-0")
 		if got, _ := io.ReadAll(caller); string(got) != tc.want {
-			t.Errorf("%s: it answers %q, want %q", name, got, tc.want)
+			t.Errorf("%s: relay's response = %q, want %q", name, got, tc.want)
 		}
 	}
 }
@@ -78,7 +78,7 @@ func TestAHubForgetsSitesThatHaveLeft(t *testing.T) {
 		elapse(time.Hour)
 
 		if after := h.Entries(); before != 4 || after != 2 {
-			t.Errorf("%d entries for two sites, and %d for one", before, after)
+			t.Errorf("hub entries = %d with two sites and %d after one left, want 4 and 2", before, after)
 		}
 	})
 }

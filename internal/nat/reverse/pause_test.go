@@ -50,14 +50,14 @@ func TestDeadNodesAreDialedSeldom(t *testing.T) {
 				dials.Store(0)
 				time.Sleep(200 * time.Second)
 				if got := dials.Load() / 200; got == 0 || got > tc.most {
-					t.Errorf("%d attempts a second", got)
+					t.Errorf("dial attempts per second = %d, want between 1 and %v", got, tc.most)
 				}
 
 				ofFirst.Store(0)
 				firstIsBack.Store(true)
 				time.Sleep(3*time.Second + time.Millisecond)
 				if tc.silent && ofFirst.Load() == 0 {
-					t.Error("a node that the leader hears again is not dialed within 3 s")
+					t.Error("a node that is no longer silent was not dialed within 3s, want a new attempt")
 				}
 			})
 		})
@@ -85,7 +85,7 @@ func TestANodeThatDoesNotAnswerGetsOneAttemptAtATime(t *testing.T) {
 		most.Store(0)
 		time.Sleep(time.Minute)
 		if got := most.Load(); got != 1 {
-			t.Errorf("%d attempts at a time", got)
+			t.Errorf("concurrent dial attempts = %d, want 1", got)
 		}
 	})
 }

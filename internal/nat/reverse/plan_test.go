@@ -105,14 +105,14 @@ func TestTwoThousandSitesBesideThreeThousandProxies(t *testing.T) {
 				load[id]++
 			}
 			if len(wanted) < 3 {
-				t.Fatalf("site %d connects only to %v", site, wanted)
+				t.Fatalf("site %d connects to %v, want at least 3 nodes", site, wanted)
 			}
 		}
 
 		most := slices.Max(slices.Collect(maps.Values(load)))
 		t.Logf("%d regions: %d connections, at most %d sites at one proxy", regions, connections, most)
 		if connections > 50_000 || most > 15 {
-			t.Error("that is too many")
+			t.Errorf("connections = %v and sites at the busiest proxy = %v, want at most 50000 and 15", connections, most)
 		}
 	}
 }
@@ -133,10 +133,10 @@ func TestAJoinOrADepartureMovesFewSites(t *testing.T) {
 	for site, was := range before {
 		now := w.wanted(site)
 		if slices.Contains(now, gone) {
-			t.Errorf("site %d still connects to a proxy that has left", site)
+			t.Errorf("site %d still connects to the proxy that has left, want it replaced", site)
 		}
 		if !slices.Equal(was, now) && !slices.Contains(was, gone) && !slices.Contains(now, "r7-new") {
-			t.Errorf("site %d moves from %v to %v", site, was, now)
+			t.Errorf("site %d moved from %v to %v, want no change for an unaffected site", site, was, now)
 		}
 	}
 }
@@ -163,10 +163,10 @@ func TestASiteRanksOnlyTheRegionThatHasChanged(t *testing.T) {
 			var read int
 			plan, read = site.Plan(&w.planner, w.view, "site-0")
 			if read > len(w.view.Keyring.ProxiesIn(regionOf(id))) {
-				t.Fatalf("after a change of %s it has ranked %d proxies", id, read)
+				t.Fatalf("after a change of %s, the site ranked %d proxies, want only the proxies of that region", id, read)
 			}
 			if diff := cmp.Diff(new(reverse.Planner).Plan(w.view, "site-0"), plan); diff != "" {
-				t.Fatalf("a caller has another plan than the site:\n%s", diff)
+				t.Fatalf("the caller's and the site's plans differ (-caller +site):\n%s", diff)
 			}
 		}
 	}
@@ -179,10 +179,10 @@ func TestASiteWithFewCallersConnectsToEachAndToControlNodes(t *testing.T) {
 	w.change("r9-0", func(n *keyring.Node) { n.RouteSelector = "other" })
 
 	if got := w.wanted(0); len(got) != 8+3 || slices.Contains(got, "r9-0") {
-		t.Errorf("it connects to %v", got)
+		t.Errorf("the site connects to %v, want 8 proxies and 3 control nodes, without r9-0", got)
 	}
 	if got := w.wanted(0, w.wanted(0)...); !slices.Contains(got, "r9-0") {
-		t.Errorf("it reaches no caller, and tries only %v", got)
+		t.Errorf("with all callers unreachable, the site tries %v, want r9-0 included", got)
 	}
 }
 
@@ -195,7 +195,7 @@ func TestEachRegionOfASmallMeshHasTwoRelays(t *testing.T) {
 			count[regionOf(id)]++
 		}
 		if !maps.Equal(count, map[string]int{"r0": 2, "r1": 2, "r2": 2, "r3": 2, "r4": 2}) {
-			t.Fatalf("site %d has the relays %v", site, count)
+			t.Fatalf("site %d: relays per region = %v, want 2 in each", site, count)
 		}
 	}
 }
@@ -212,7 +212,7 @@ func TestASiteReplacesRelaysThatAreOfNoUse(t *testing.T) {
 		first := w.plan(0).Relays[0].ID
 		w.change(first, change)
 		if got := w.wanted(0); len(got) != 6 || slices.Contains(got, first) {
-			t.Errorf("%s is %s, and the site connects to %v", first, name, got)
+			t.Errorf("relay %s became unusable (%s): the site connects to %v, want 6 other relays", first, name, got)
 		}
 	}
 
@@ -220,15 +220,17 @@ func TestASiteReplacesRelaysThatAreOfNoUse(t *testing.T) {
 	w.change("control-1", func(n *keyring.Node) { n.Roles = append(n.Roles, keyring.RoleProxy) })
 	first := w.plan(0).Relays[0].ID
 	if got := w.wanted(0, first); len(got) != 7 || !slices.Contains(got, first) {
-		t.Errorf("it cannot reach %s, and connects to %v", first, got)
+		t.Errorf("with %s unreachable, the site connects to %v, want that relay and 6 others", first, got)
 	}
 
 	got := w.plan(0).Wanted(func(id string) bool { return id != "control-1" })
 	if !slices.Contains(got, "control-1") || slices.Contains(got, "control-0") || len(got) > 25 {
-		t.Errorf("it reaches only a control node that is a proxy, and tries %v", got)
+		t.Errorf("with only control-1 (also a proxy) reachable, the site tries %v; want at most 25 nodes, with control-1 and without control-0",
+			got)
 	}
 	if got := w.plan(0).Wanted(func(string) bool { return true }); !slices.Contains(got, "control-0") {
-		t.Errorf("it reaches no relay, and doctor cannot ask it: %v", got)
+		t.Errorf("with no relay reachable, the site tries %v, want control-0 included so that doctor can query the site",
+			got)
 	}
 }
 
@@ -241,12 +243,13 @@ func TestNodesOfAnOlderReleaseHaveDirectConnections(t *testing.T) {
 
 	if got := w.wanted(0); len(got) != 6+2 || !slices.Contains(got, first) || !slices.Contains(got, "control-2") ||
 		w.plan(0).Has(first) {
-		t.Errorf("%s and control-2 are old, and the site has %+v", first, w.plan(0))
+		t.Errorf("with %s and control-2 on an old release, the plan = %+v; want direct connections to both, and 6 other relays",
+			first, w.plan(0))
 	}
 
 	w.change("site-1", isOld)
 	if got := w.wanted(1); len(got) != 60+3 || len(w.plan(1).Relays) > 0 {
-		t.Errorf("an old site has %+v", w.plan(1))
+		t.Errorf("plan of a site on an old release = %+v, want direct connections to all 63 nodes and no relays", w.plan(1))
 	}
 }
 
@@ -254,7 +257,7 @@ func TestNodesOfAnOlderReleaseHaveDirectConnections(t *testing.T) {
 func TestTheChoiceOfRelaysNeverChanges(t *testing.T) {
 	t.Parallel()
 	if got := fmt.Sprint(newPlannedMesh(3, 20, 1).plan(0).Relays[:4]); got != "[{r2-19 r2} {r0-10 r0} {r1-13 r1} {r2-18 r2}]" {
-		t.Errorf("the relays are %s", got)
+		t.Errorf("first four relays = %s, want r2-19, r0-10, r1-13 and r2-18", got)
 	}
 }
 

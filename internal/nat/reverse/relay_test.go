@@ -180,7 +180,7 @@ func (m *relayMesh) reaches(dial func(context.Context, string) (net.Conn, error)
 	began := time.Now()
 	c, err := m.dial(dial)
 	if err != nil || time.Since(began) > within {
-		m.t.Fatalf("after %s: %v", time.Since(began), err)
+		m.t.Fatalf("dial to the site took %s with error %v, want success within %v", time.Since(began), err, within)
 	}
 	if err := echoes(c); err != nil {
 		m.t.Fatal(err)
@@ -216,13 +216,14 @@ func TestACallerUsesItsOwnConnectionOrARelayOfItsRegion(t *testing.T) {
 			asked, served := m.since(&m.asked), m.since(&m.served)
 			if place < 6 && len(asked) > 0 || place >= 6 && (len(asked) != 1 ||
 				regionOf(asked[0]) != regionOf(c.Self) || served[0] != peer.ProtoProxy+" 192.0.2.7:4711") {
-				t.Errorf("%s has asked %v, and the site has served %v", c.Self, asked, served)
+				t.Errorf("%s dialed the relays %v, and the site served %v; want no relay if the caller has its own connection, and otherwise one relay of its region",
+					c.Self, asked, served)
 			}
 		}
 
 		m.reaches(m.caller(14).DialMesh, 0)
 		if served := m.since(&m.served); !strings.HasPrefix(served[0], peer.ProtoMesh) {
-			t.Errorf("doctor reaches %v", served)
+			t.Errorf("DialMesh was served as %v, want the mesh protocol", served)
 		}
 	})
 }
@@ -235,14 +236,14 @@ func TestCallersFindTheOnlyRelayThatTheSiteReaches(t *testing.T) {
 
 		conn := m.reaches(c.DialProxy, 0)
 		if asked := m.since(&m.asked); len(asked) != 1 {
-			t.Errorf("the second time it has asked %v", asked)
+			t.Errorf("relays dialed for the second connection = %v, want only the known relay", asked)
 		}
 
 		retired := retires(conn)
 		m.proxies[c.Self].unreachable.Store(false)
 		elapse(10 * time.Second)
 		if !retired.Load() || echoes(conn) != nil {
-			t.Error("it has its own connection now: the relayed one must retire, and go on")
+			t.Error("after the caller got its own connection, the relayed one is not retired or stopped working; want it retired but usable")
 		}
 	})
 }
@@ -255,7 +256,7 @@ func TestCallersLeaveARelayThatCrashesOrVanishes(t *testing.T) {
 		m.proxies[m.since(&m.asked)[0]].crash()
 		synctest.Wait()
 		if echoes(conn) == nil {
-			t.Error("a connection outlives its relay")
+			t.Error("the connection still works after its relay crashed, want it closed")
 		}
 
 		m.reaches(c.DialProxy, 0)
@@ -302,14 +303,15 @@ func TestARelayThatStopsWaitsForItsConnections(t *testing.T) {
 		err := echoes(conn)
 		synctest.Wait()
 		if err != nil || !retired.Load() || left.Load() {
-			t.Errorf("retired: %t, left: %t, the connection: %v", retired.Load(), left.Load(), err)
+			t.Errorf("retired = %t, relay left = %t, echo error = %v; want a retired but working connection, and the relay still waiting",
+				retired.Load(), left.Load(), err)
 		}
 
 		m.reaches(c.DialProxy, 0)
 		conn.Close()
 		elapse(time.Second)
 		if !left.Load() {
-			t.Error("the relay has no connection, and still waits")
+			t.Error("the relay still waits after its last connection closed, want Leave to return")
 		}
 	})
 }
@@ -324,7 +326,7 @@ func TestRelayedConnectionsAreLimited(t *testing.T) {
 				m.reaches(c.DialProxy, 0)
 
 				if _, err := m.dial(c.DialProxy); err == nil {
-					t.Error("there is a third connection")
+					t.Error("a third connection succeeded, want it refused at the limit of 2")
 				}
 
 				first.Close()
@@ -339,14 +341,14 @@ func TestProbesCostASiteNothingAndRelaysLittle(t *testing.T) {
 	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
 		c := m.caller(14)
 		if _, err := m.dial(c.Probe); err != nil || len(m.since(&m.served)) > 0 {
-			t.Errorf("a probe has failed, or has reached the site: %v", err)
+			t.Errorf("the probe failed or reached the site (error: %v), want it answered by the relay", err)
 		}
 
 		for _, h := range m.proxies {
 			h.vanished.Store(true)
 		}
 		if _, err := m.dial(c.Probe); err == nil || !strings.Contains(err.Error(), "no relay can reach it: relay r") {
-			t.Errorf("without relays: %v", err)
+			t.Errorf("Probe with all relays gone: got error %v, want \"no relay can reach it\"", err)
 		}
 
 		for _, h := range m.proxies {
@@ -354,12 +356,12 @@ func TestProbesCostASiteNothingAndRelaysLittle(t *testing.T) {
 		}
 		m.since(&m.asked)
 		if _, err := m.dial(c.Probe); err == nil || len(m.since(&m.asked)) > 0 {
-			t.Error("the next probe asks again at once")
+			t.Error("a probe right after a failure succeeded or dialed a relay, want it to fail without dialing")
 		}
 
 		elapse(2 * time.Second)
 		if _, err := m.dial(c.Probe); err != nil || len(m.since(&m.served)) != 1 {
-			t.Errorf("after a failure, a probe must go the whole way: %v", err)
+			t.Errorf("the first probe after a failure did not reach the site (error: %v), want an end-to-end probe", err)
 		}
 	})
 }
@@ -383,7 +385,7 @@ func TestProbesOfManyLostSitesShareTheirSearch(t *testing.T) {
 			for i := from; i < to; i++ {
 				dials.Go(func() {
 					if _, err := dial(ctx, fmt.Sprint("site-", i)); !strings.Contains(fmt.Sprint(err), "refused") {
-						t.Errorf("site-%d: %v", i, err)
+						t.Errorf("dial to site-%d: got error %v, want connection refused", i, err)
 					}
 				})
 			}
@@ -392,15 +394,15 @@ func TestProbesOfManyLostSitesShareTheirSearch(t *testing.T) {
 		}
 
 		if n := asks(c.Probe, 2, sites); n > 2*sites {
-			t.Errorf("the probes of %d sites have asked %d relays", sites, n)
+			t.Errorf("probes of %d sites dialed %d relays, want at most 2 per site", sites, n)
 		}
 		if n := asks(c.DialProxy, 1, 2); n != others {
-			t.Errorf("a request has asked %d of %d relays", n, others)
+			t.Errorf("a request dialed %d relays, want all %d", n, others)
 		}
 
 		elapse(2 * time.Second)
 		if n := asks(c.Probe, 0, 1); n != others {
-			t.Errorf("later, a probe has asked %d of %d relays", n, others)
+			t.Errorf("a probe 2s later dialed %d relays, want all %d", n, others)
 		}
 	})
 }
@@ -410,7 +412,7 @@ func TestOnlyRequestsTryASilentSite(t *testing.T) {
 		m.change("site-0", func(n *keyring.Node) { n.Silent = true })
 		c := m.caller(14)
 		if _, err := m.dial(c.Probe); err == nil || len(m.since(&m.asked)) > 0 {
-			t.Error("a probe has asked relays")
+			t.Error("a probe of a silent site succeeded or dialed relays, want it to fail without dialing")
 		}
 		m.reaches(c.DialProxy, 0)
 	})
@@ -445,7 +447,7 @@ func TestTheEndOfAnAnswerIsNotLost(t *testing.T) {
 	go io.Copy(caller, bytes.NewReader(make([]byte, size)))
 
 	if n, err := io.Copy(io.Discard, reverse.Framed(caller, nil)); n != size || err != nil {
-		t.Errorf("%d of %d bytes: %v", n, size, err)
+		t.Errorf("the caller received %d bytes, want %d (error: %v)", n, size, err)
 	}
 }
 
@@ -461,7 +463,7 @@ func FuzzRelayedBytes(f *testing.F) {
 	f.Add([]byte("\x00\x02hi\x00\x00\x00\x01!"))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		if _, site, err := reverse.ReadRequest(bytes.NewReader(data)); err == nil && site != string(data[2:][:data[1]]) {
-			t.Errorf("the site is %q", site)
+			t.Errorf("ReadRequest returned the site %q, want the length-prefixed name from the input", site)
 		}
 
 		whole, _ := io.ReadAll(reverse.Framed(reading{from: bytes.NewReader(data)}, func() {}))
@@ -469,7 +471,8 @@ func FuzzRelayedBytes(f *testing.F) {
 		before, _ := io.ReadAll(slow)
 		after, _ := io.ReadAll(slow)
 		if !bytes.Equal(whole, slices.Concat(before, after)) {
-			t.Errorf("%q at once, but %q and %q around a deadline", whole, before, after)
+			t.Errorf("read %q in one pass, but %q and %q before and after a timeout; want the same bytes",
+				whole, before, after)
 		}
 	})
 }

@@ -135,7 +135,7 @@ func (s *site) call(dial func(context.Context, string) (net.Conn, error)) (strin
 func (s *site) serves() {
 	s.t.Helper()
 	if proto, err := s.call(s.pool.DialProxy); err != nil || proto != peer.ProtoProxy {
-		s.t.Errorf("a request reaches %q: %v", proto, err)
+		s.t.Errorf("a request reached the server %q (error: %v), want the proxy protocol", proto, err)
 	}
 }
 
@@ -143,7 +143,7 @@ func (s *site) failsWithin(d time.Duration) {
 	s.t.Helper()
 	began := time.Now()
 	if _, err := s.call(s.pool.DialProxy); err == nil || time.Since(began) > d {
-		s.t.Errorf("after %s: %v; want an error within %s", time.Since(began), err, d)
+		s.t.Errorf("the request returned after %s with error %v, want an error within %s", time.Since(began), err, d)
 	}
 }
 
@@ -162,16 +162,16 @@ func TestACallerWaitsForTheFirstConnectionAndGetsItsProtocol(t *testing.T) {
 		s := startSite(t)
 		synctest.Wait()
 		if states := s.connector.States(); len(states) != 1 || states[0].Err == nil {
-			t.Errorf("before the first connection: %v", states)
+			t.Errorf("States before the first connection = %v, want one state with an error", states)
 		}
 
 		s.serves()
 		if proto, err := s.call(s.pool.DialMesh); err != nil || proto != peer.ProtoMesh {
-			t.Errorf("doctor reaches %q: %v", proto, err)
+			t.Errorf("DialMesh reached the server %q (error: %v), want the mesh protocol", proto, err)
 		}
 		s.has(time.Minute, 2)
 		if states := s.connector.States(); len(states) != 1 || states[0].Err != nil {
-			t.Errorf("with connections: %v", states)
+			t.Errorf("States while connected = %v, want one state without an error", states)
 		}
 
 		s.unwanted.Store(true)
@@ -192,7 +192,7 @@ func TestManyCallersAtOnceGetConnections(t *testing.T) {
 		callers.Wait()
 
 		if time.Sleep(time.Second); s.open.Load() > 32 {
-			t.Errorf("%d spare connections", s.open.Load())
+			t.Errorf("spare connections after the burst = %d, want at most 32", s.open.Load())
 		}
 		s.has(20*time.Second, 2)
 	})
@@ -209,7 +209,7 @@ func TestSpareConnectionsThatAreDroppedInSilenceAreReplaced(t *testing.T) {
 
 		began := time.Now()
 		if s.serves(); time.Since(began) > 0 {
-			t.Errorf("the caller has waited %s for a dead connection", time.Since(began))
+			t.Errorf("the caller waited %s for a dead connection, want no wait", time.Since(began))
 		}
 	})
 }

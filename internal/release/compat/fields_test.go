@@ -34,7 +34,7 @@ func FuzzDecode(f *testing.F) {
 		had := docs[0].Text("session_lifetime") != ""
 		err = compat.Decode(compat.MeshFile, docs[0], &settings)
 		if had && err == nil && (settings.Session.Max == "" || settings.Session.Token != settings.Session.Max) {
-			t.Errorf("session_lifetime is lost: %+v", settings)
+			t.Errorf("session_lifetime was dropped: settings = %+v, want it copied to session.max and session.token", settings)
 		}
 		compat.Hints(compat.MeshFile, "f", data)
 	})

@@ -78,26 +78,26 @@ func TestEachReleasedRPCIsThereOrHasARow(t *testing.T) {
 	t.Parallel()
 	released := releasedMethods(t)
 	if len(released) != 71 {
-		t.Fatalf("0.1 had 71 methods, the list has %d", len(released))
+		t.Fatalf("methods in the descriptor set of 0.1 = %d, want 71", len(released))
 	}
 
 	for _, r := range compat.RPCs() {
 		old, now := released[r.Old], todays(r.New+r.Instead)
 		if old == nil || todays(r.Old) != nil || now == nil {
-			t.Errorf("%+v: want a method that only 0.1 has, and one successor that exists", r)
+			t.Errorf("row %+v: want an old method that only 0.1 has, and one successor that exists", r)
 			continue
 		}
 		same := sameOnTheWire(old.Input(), now.Input()) && sameOnTheWire(old.Output(), now.Output()) &&
 			old.IsStreamingServer() == now.IsStreamingServer()
 		if same != (r.New != "") {
-			t.Errorf("%+v: the messages are the same on the wire: %v", r, same)
+			t.Errorf("row %+v: messages are wire-compatible = %v, want true if and only if New is set", r, same)
 		}
 		delete(released, r.Old)
 	}
 
 	for name := range released {
 		if todays(name) == nil {
-			t.Errorf("%s is gone, and has no row", name)
+			t.Errorf("RPC %s of 0.1 no longer exists and has no row in compat.RPCs: add one", name)
 		}
 	}
 }
@@ -131,7 +131,7 @@ func TestInterceptorsSeeTheSuccessor(t *testing.T) {
 		}
 		err := conn.Invoke(t.Context(), "/iapmesh.v1."+r.Old, &emptypb.Empty{}, &emptypb.Empty{})
 		if status.Code(err) != code || !strings.HasSuffix(err.Error(), text) {
-			t.Errorf("%s: %v, want %v with %q", r.Old, err, code, text)
+			t.Errorf("call of %s: got error %v, want %v ending in %q", r.Old, err, code, text)
 		}
 	}
 }

@@ -53,7 +53,7 @@ func TestOldSamplesGiveAUsableMesh(t *testing.T) {
 					made, err := rebuild(m)
 					check(t, err)
 					if made.ReplacedCA != (age > keyring.AuthorityLife) {
-						t.Errorf("the CA was replaced: %t", made.ReplacedCA)
+						t.Errorf("ReplacedCA = %t, want true only if the CA has expired", made.ReplacedCA)
 					}
 
 					owner := m.profile()
@@ -115,7 +115,7 @@ func TestCheckRestoreAgreesWithRestore(t *testing.T) {
 		_, checked := bootstrap.CheckRestore(c)
 		_, restored := bootstrap.Restore(t.Context(), c)
 		if checked == nil || restored == nil || checked.Error() != restored.Error() {
-			t.Errorf("%s: the check says %v, and the restore %v", name, checked, restored)
+			t.Errorf("%s: CheckRestore error = %v, Restore error = %v; want the same error from both", name, checked, restored)
 		}
 	}
 }

@@ -77,8 +77,8 @@ func TestSampleAuditStoresAreConverted(t *testing.T) {
 		converted, reopened := read(true), read(false)
 		packs := must.Get(filepath.Glob(filepath.Join(dir, "archive", "day=*", "c1", "*.parquet")))
 		if len(packs) < 3 || !slices.Equal(converted, before) || !slices.Equal(reopened, before) {
-			t.Errorf("%d packs; %d records and checkpoints, then %d and %d", len(packs), len(before), len(converted),
-				len(reopened))
+			t.Errorf("got %d packs, and %d records and checkpoints before the conversion, %d after it and %d after reopening; want at least 3 packs and identical contents",
+				len(packs), len(before), len(converted), len(reopened))
 		}
 	})
 }

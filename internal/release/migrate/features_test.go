@@ -24,18 +24,18 @@ func (s *sample) checkFeatures(v *state.View, m seal.Member) {
 		"kubernetes", "mcp", "portal-branding", "postgres", "private-nodes", "ssh", "ssh-ca-rotation",
 		"temporary-groups", "tools-and-accounts"}
 	if lost := feature.Missing(used, v.FeaturesInUse()); len(lost) > 0 {
-		t.Errorf("the mesh no longer uses %s", feature.Text(lost))
+		t.Errorf("features missing from the migrated mesh = %s, want none", feature.Text(lost))
 	}
 
 	secret, err := m.Open(v.Keyring, must.Get(keyring.RegionGroup("eu", "")), keyring.UserSecret("orders"))
 	if string(secret) != "the client secret of the sample" {
-		t.Errorf("the secret of the region is %q: %v", secret, err)
+		t.Errorf("region secret = %q (error: %v), want the sample's client secret", secret, err)
 	}
 	if key := s.key(v.Keyring, "plant.key"); !key.Private {
-		t.Errorf("the key of the private proxy is %+v", key)
+		t.Errorf("key of the private proxy = %+v, want Private set", key)
 	}
 	if p := v.Config.Providers["corp"]; p == nil || p.SAML.GroupsSeparator != "," {
-		t.Errorf("the SAML provider is %+v", p)
+		t.Errorf("SAML provider = %+v, want the groups separator \",\"", p)
 	}
 
 	ana := &identity.Identity{Subject: "idp/ana", Groups: []string{"idp/eng"}}
@@ -44,7 +44,7 @@ func (s *sample) checkFeatures(v *state.View, m seal.Member) {
 		want = []string{"temporary/on-call"}
 	}
 	if got := v.Memberships(ana, s.Time).Groups(); !v.HasAccessRequests() || !slices.Equal(got, want) {
-		t.Errorf("ana is in %q, want %q", got, want)
+		t.Errorf("ana's temporary groups = %q, want %q, and the access requests kept", got, want)
 	}
 
 	s.checkOperations(v, ana)
@@ -67,7 +67,7 @@ func (s *sample) checkOperations(v *state.View, who *identity.Identity) {
 			Path: "/", Operation: policy.Operation{Account: c.account, Tool: c.tool},
 			SourceIP: netip.MustParseAddr("192.0.2.1"), Region: "eu", Now: s.Time}
 		if d := v.Config.Policy.Decide(&r); d.Allow != c.allowed || len(d.Errors) > 0 {
-			s.t.Errorf("%+v: %+v", c, d)
+			s.t.Errorf("case %+v: decision = %+v, want the case's allowed value and no errors", c, d)
 		}
 	}
 }

@@ -38,7 +38,7 @@ func (m *mesh) checkHistory(control []string) {
 	}
 	partial := m.format < 5 // since 0.5, the history reaches back to the empty mesh
 	if len(page.Changes) != want || page.Changes[want-1].Baseline != partial || (page.EndsAt != nil) != partial {
-		t.Fatalf("the history is %v", page)
+		t.Fatalf("history = %v, want %v changes, with a baseline and an end only before format 5", page, want)
 	}
 	m.checkAuditRecordsOf(page.Changes)
 
@@ -81,6 +81,6 @@ func (m *mesh) checkAuditRecordsOf(changes []*iapmeshv1.ConfigChange) {
 		})
 	}, "c1")
 	if len(missing) > 0 {
-		m.t.Errorf("no audit records match the changes %v", missing)
+		m.t.Errorf("changes without a matching audit record = %v, want none", missing)
 	}
 }

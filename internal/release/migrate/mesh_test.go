@@ -107,7 +107,7 @@ func (m *mesh) start(names ...string) {
 func (m *mesh) stop(names ...string) {
 	for _, name := range names {
 		if err := m.stops[name](); err != nil {
-			m.t.Errorf("node %s ended: %v", name, err)
+			m.t.Errorf("node %s exited with an error: %v", name, err)
 		}
 	}
 }
@@ -121,7 +121,7 @@ func (m *mesh) eventually(what string, try func() error) {
 			return
 		}
 		if time.Now().After(deadline) {
-			m.t.Fatalf("%s: %v", what, err)
+			m.t.Fatalf("%s: still failing at the deadline: %v", what, err)
 		}
 	}
 }
@@ -159,7 +159,7 @@ func (m *mesh) responds(proxy string, req *http.Request, want int) error {
 // checkSessions checks that a proxy recognizes ana's cookie and applies the policy to her, and refuses bob.
 func (m *mesh) checkSessions(proxy string) {
 	m.t.Helper()
-	m.eventually("ana's session", func() error {
+	m.eventually("the proxy accepts ana's session", func() error {
 		return errors.Join(m.answers(proxy, "ana", "/.iapmesh/user", http.StatusOK),
 			m.answers(proxy, "ana", "/admin/", http.StatusForbidden))
 	})
@@ -176,7 +176,8 @@ func (s *sample) checkSignInTime() {
 	got, err := verifier.Identify(v, s.Cookies["ana-sign-in"])
 	check(s.t, err)
 	if s.Time.Sub(got.SignedInAt) > time.Hour || s.Time.Sub(got.CheckedAt) > time.Hour {
-		s.t.Errorf("signed in at %v, checked at %v", got.SignedInAt, got.CheckedAt)
+		s.t.Errorf("SignedInAt = %v, CheckedAt = %v; want both within an hour before the sample's time",
+			got.SignedInAt, got.CheckedAt)
 	}
 }
 
@@ -212,7 +213,8 @@ func TestSampleDirectoriesStart(t *testing.T) {
 		before, _ := s.stored("c2")
 		snapshots := must.Get(filepath.Glob(s.path("c2/raft/snapshots/*/state.bin")))
 		if len(snapshots) == 0 || migrate.Needed(before) != (s.format == 1) {
-			t.Fatalf("the sample has %d Raft snapshots; of format 1: %t", len(snapshots), migrate.Needed(before))
+			t.Fatalf("the sample has %d Raft snapshots, and needs migration = %t; want at least one snapshot, and a migration only for format 1",
+				len(snapshots), migrate.Needed(before))
 		}
 
 		m := newMesh(s)
@@ -242,7 +244,7 @@ func TestSampleDirectoriesStart(t *testing.T) {
 		m.checkAuditLog(control)
 		m.checkHistory(control)
 		if s.format == 1 {
-			m.eventually("a Raft snapshot that 0.1 cannot read", func() error {
+			m.eventually("a new Raft snapshot exists, which 0.1 cannot read", func() error {
 				if slices.Equal(snapshots, must.Get(filepath.Glob(s.path("c2/raft/snapshots/*[0-9]/state.bin")))) {
 					return errors.New("there is none")
 				}
@@ -264,14 +266,14 @@ func TestSampleDirectoriesStart(t *testing.T) {
 				first = have
 			}
 			if !maps.Equal(first, have) {
-				t.Errorf("the state of %s differs from that of c1", name)
+				t.Errorf("the migrated state of %s differs from the state of c1, want them equal", name)
 			}
 		}
 
 		for key, value := range values(before, "") {
 			converted := s.format == 1 && (key == state.PathManifest || strings.HasPrefix(key, state.PrefixBlob))
 			if have, compared := first[key]; compared && !converted && have != value {
-				t.Errorf("%s was written again", key)
+				t.Errorf("record %s was rewritten, want it unchanged", key)
 			}
 		}
 	})
@@ -347,7 +349,7 @@ func TestSampleSnapshotFilesRestore(t *testing.T) {
 		snapshot, err := snapshotfile.Open(t.Context(), s.path("mesh.snapshot"), node.SealedDirectory("", nil, 0))
 		check(t, err)
 		if (len(snapshot.Notes) > 0) != (s.format == 1) {
-			t.Errorf("notes: %q", snapshot.Notes)
+			t.Errorf("snapshot notes = %q, want notes only for format 1", snapshot.Notes)
 		}
 
 		c := newMesh(s).configs["c2"]
@@ -369,7 +371,8 @@ func TestSampleDirectoriesRecover(t *testing.T) {
 		mark := filepath.Join(s.engine("c2").Dir, "catch-up")
 		check(t, os.WriteFile(mark, []byte("1000000"), 0o600))
 		if _, err := bootstrap.Recover(t.Context(), c); err == nil || !strings.Contains(err.Error(), mark) {
-			t.Fatalf("from a node that was stopped while it caught up: %v", err)
+			t.Fatalf("Recover from a node that was stopped while catching up: got error %v, want one that names the catch-up file",
+				err)
 		}
 
 		check(t, os.Remove(mark))
@@ -398,10 +401,10 @@ func TestANodeThatCannotMigrateWritesNothing(t *testing.T) {
 
 	err := newMesh(s).node("c2").Run(t.Context())
 	if !errors.Is(err, migrate.ErrRefused) || !strings.Contains(err.Error(), `Action::"tcp"`) {
-		t.Errorf("the node ended with %v", err)
+		t.Errorf("Run: got error %v, want ErrRefused that names Action::\"tcp\"", err)
 	}
 	if diff := cmp.Diff(before, fileSums(t, s.path("c2"))); diff != "" {
-		t.Errorf("files differ:\n%s", diff)
+		t.Errorf("files changed (-before +after):\n%s", diff)
 	}
 }
 

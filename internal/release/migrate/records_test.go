@@ -49,7 +49,7 @@ func TestRecords(t *testing.T) {
 		want := proxy
 		want.BoundKey = edge.ID
 		if got := convert(e).Nodes[proxy.ID]; string(state.PutNode(got).Value) != string(state.PutNode(&want).Value) {
-			t.Errorf("the node is %+v, want %+v", got, want)
+			t.Errorf("converted node = %+v, want %+v", got, want)
 		}
 	})
 
@@ -64,7 +64,8 @@ func TestRecords(t *testing.T) {
 		after := convert(state.PutRestoration(r), state.PutNode(&n), state.PutKey(&k))
 		if n, k := after.Nodes[n.ID], after.Keys[k.ID]; n.Reason != r.Reason() || k.Reason != r.Reason() ||
 			n.State != keyring.NodeQuarantined || k.State != keyring.KeySuspended {
-			t.Errorf("the confirmation would not find %+v and %+v", n, k)
+			t.Errorf("converted node = %+v, key = %+v; want them quarantined and suspended with the restore's reason, so that the confirmation finds them",
+				n, k)
 		}
 	})
 }
@@ -75,7 +76,7 @@ func TestStatusFile(t *testing.T) {
 	old := filepath.Join(dir, "standing.json")
 	check(t, os.WriteFile(old, []byte("{"), 0o600))
 	if err := migrate.StatusFile(dir); err == nil || !strings.Contains(err.Error(), old) {
-		t.Errorf("a damaged file: %v", err)
+		t.Errorf("StatusFile with a damaged file: got error %v, want one that names the file", err)
 	}
 
 	for range 2 { // the second round simulates an interruption that left both files
@@ -84,10 +85,10 @@ func TestStatusFile(t *testing.T) {
 		var got state.MembershipStatus
 		check(t, json.Unmarshal(must.Get(os.ReadFile(filepath.Join(dir, "membership.json"))), &got))
 		if want := (state.MembershipStatus{Node: "n-1", State: keyring.NodeLeft, Epoch: 3}); got != want {
-			t.Errorf("the status is %+v, want %+v", got, want)
+			t.Errorf("migrated status = %+v, want %+v", got, want)
 		}
 		if _, err := os.Stat(old); err == nil {
-			t.Error("the old file is still there")
+			t.Error("standing.json still exists after the migration, want it removed")
 		}
 	}
 }

@@ -22,14 +22,14 @@ func (s *sample) checkFeaturesOf04(v *state.View) {
 		"mysql", "passive-health", "personal-accounts", "rate-limits", "ssh-fleets", "ssh-forwarding",
 		"ssh-refusals", "two-approvers"}
 	if lost := feature.Missing(used, v.FeaturesInUse()); len(lost) > 0 {
-		t.Errorf("the mesh no longer uses %s", feature.Text(lost))
+		t.Errorf("features missing from the migrated mesh = %s, want none", feature.Text(lost))
 	}
 
 	if v.Keyring.BlockOf(&identity.Identity{Subject: "idp/new-id", Email: "bob@example.com"}) == nil {
-		t.Error("the block does not cover bob's address")
+		t.Error("BlockOf for bob's email address = nil, want the block")
 	}
 	if rate := v.Config.Route("code").Rate.String(); rate != "600/m" {
-		t.Errorf("the rate limit is %q", rate)
+		t.Errorf("rate limit of route code = %q, want \"600/m\"", rate)
 	}
 
 	s.checkKeys(v.Keyring)
@@ -44,13 +44,13 @@ func (s *sample) checkKeys(k *keyring.Snapshot) {
 	t := s.t
 	t.Helper()
 	if ship := s.key(k, "ship.key"); ship.LeaveAfter != 120*24*time.Hour {
-		t.Errorf("the nodes of key ship leave after %v", ship.LeaveAfter)
+		t.Errorf("LeaveAfter of key ship = %v, want 120 days", ship.LeaveAfter)
 	}
 
 	old, next := s.key(k, "retiring.key"), s.key(k, "successor.key")
 	grace := old.GraceUntil.Sub(s.Time).Round(time.Hour)
 	if old.Successor != next.ID || next.Predecessor != old.ID || grace != 12*time.Hour {
-		t.Errorf("the rotated key is %+v, and its successor %+v", old, next)
+		t.Errorf("rotated key = %+v, successor = %+v; want them linked, with 12h of grace left", old, next)
 	}
 
 	var subjects []string
@@ -60,7 +60,7 @@ func (s *sample) checkKeys(k *keyring.Snapshot) {
 		}
 	}
 	if !slices.Equal(subjects, []string{"pod"}) {
-		t.Errorf("key pods requires a token for %q", subjects)
+		t.Errorf("token subjects that key pods requires = %q, want [\"pod\"]", subjects)
 	}
 }
 
@@ -78,18 +78,19 @@ func (s *sample) checkDevices(v *state.View) {
 		who := &identity.Identity{Subject: "idp/carl",
 			Device: &identity.Device{Authority: c.authority, ID: c.id, Serial: c.serial}}
 		if r := v.Keyring.RevocationOf(who, "session", v.Revision); (r != nil) != c.blocked {
-			t.Errorf("%+v: the revocation is %+v", c, r)
+			t.Errorf("device %+v: revocation = %+v, want one only if the case is blocked", c, r)
 		}
 	}
 
 	if len(v.DeviceCRLs()) != 1 {
-		t.Errorf("there are %d CRLs, want 1", len(v.DeviceCRLs()))
+		t.Errorf("device CRLs = %d, want 1", len(v.DeviceCRLs()))
 	}
 	for ca := range v.DeviceCRLs() {
 		for serial, admitted := range map[string]bool{"bad": false, "600d": true} {
 			err := v.AdmitsDevice(&identity.Device{Authority: "laptops", ID: "x", CA: ca, Serial: serial}, s.Time)
 			if (err == nil) != admitted {
-				t.Errorf("the laptop with serial number %s: %v, want admitted %t", serial, err, admitted)
+				t.Errorf("AdmitsDevice for the laptop with serial number %s: got error %v, want admitted = %t",
+					serial, err, admitted)
 			}
 		}
 	}
@@ -128,7 +129,7 @@ func (s *sample) checkRulesOf04(v *state.View) {
 		}
 
 		if d := v.Config.Policy.Decide(&r); d.Allow != c.allowed || len(d.Errors) > 0 {
-			s.t.Errorf("%+v: %+v", c, d)
+			s.t.Errorf("case %+v: decision = %+v, want the case's allowed value and no errors", c, d)
 		}
 	}
 }
@@ -142,15 +143,15 @@ func (s *sample) checkSessionAndGrant(v *state.View) {
 	check(t, err)
 	carl := got.Identity
 	if carl.Device.Name() != "laptops/C02XK1" {
-		t.Errorf("carl's session has the device %q", carl.Device.Name())
+		t.Errorf("device of carl's session = %q, want laptops/C02XK1", carl.Device.Name())
 	}
 
 	for after, want := range map[time.Duration][]string{0: {"temporary/dba"}, time.Hour: nil} {
 		if groups := v.Memberships(&carl, s.Time.Add(after)).Groups(); !slices.Equal(groups, want) {
-			t.Errorf("after %v, carl is in %q, want %q", after, groups, want)
+			t.Errorf("carl's temporary groups after %v = %q, want %q", after, groups, want)
 		}
 	}
 	if len(v.WebhookMessages()) == 0 {
-		t.Error("the undelivered webhook messages are gone")
+		t.Error("the state has no webhook messages, want the undelivered ones kept")
 	}
 }

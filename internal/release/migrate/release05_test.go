@@ -33,12 +33,13 @@ func (s *sample) checkFeaturesOf05(v *state.View) {
 	used := []string{feature.MCPEndpoints, "admin-sessions", "console-requirements", "device-dns-names",
 		"idle-timeout", "percent-paths", "verify-ca"}
 	if lost := feature.Missing(used, v.FeaturesInUse()); len(lost) > 0 {
-		t.Errorf("the mesh no longer uses %s", feature.Text(lost))
+		t.Errorf("features missing from the migrated mesh = %s, want none", feature.Text(lost))
 	}
 
 	released := feature.All().Of(fmt.Sprint("0.", s.format))
 	if newer := feature.Missing(v.FeaturesInUse(), released); len(newer) > 0 {
-		t.Errorf("the mesh cannot roll back, because it now uses %s", feature.Text(newer))
+		t.Errorf("the mesh uses %s, which its own release lacks; want no newer features, so that it can roll back",
+			feature.Text(newer))
 	}
 	if with := v.Keyring.Mesh.CreatedWith; with == "" || version.AfterPreviousRelease(with) {
 		t.Errorf("the mesh was created with %q, want a version that counts as released", with)
@@ -46,7 +47,8 @@ func (s *sample) checkFeaturesOf05(v *state.View) {
 
 	old, next := s.key(v.Keyring, "retiring.key"), s.key(v.Keyring, "successor.key")
 	if old.CreatedRevision.IsZero() || !old.CreatedRevision.Before(next.CreatedRevision) {
-		t.Errorf("a key was created at %v, and its successor at %v", old.CreatedRevision, next.CreatedRevision)
+		t.Errorf("creation revision of the key = %v, of its successor = %v; want a non-zero revision before the successor's",
+			old.CreatedRevision, next.CreatedRevision)
 	}
 
 	s.checkFieldsOf05(v.Config)
@@ -69,10 +71,10 @@ func (s *sample) checkFieldsOf05(c *resource.Configuration) {
 
 	ledger := c.Route("ledger")
 	if time.Duration(ledger.IdleTimeout) != 20*time.Minute || ledger.Upstreams[0].Verify != "ca" {
-		t.Errorf("route ledger is %+v", ledger)
+		t.Errorf("route ledger = %+v, want an idle timeout of 20m and verify: ca", ledger)
 	}
 	if files := c.Route("files"); !files.Permits("encoded_percent") || !files.Permits("non_utf8") {
-		t.Errorf("route files permits only %q", files.AllowPaths)
+		t.Errorf("AllowPaths of route files = %q, want encoded_percent and non_utf8", files.AllowPaths)
 	}
 }
 
@@ -81,12 +83,12 @@ func (s *sample) checkDevicesOf05(v *state.View) {
 	t.Helper()
 	tablet, err := v.Config.DeviceOf(must.Get(x509.ParseCertificate(s.read("tablet.der"))), s.Time)
 	if err != nil || tablet.Name() != "tablets/tab-1.sample.test" {
-		t.Errorf("the tablet is %+v: %v", tablet, err)
+		t.Errorf("DeviceOf for the tablet = %+v, %v; want tablets/tab-1.sample.test", tablet, err)
 	}
 
 	for ca := range v.DeviceCRLs() {
 		if v.AdmitsDevice(&identity.Device{Authority: "laptops", ID: "x", CA: ca, Serial: "de17a"}, s.Time) == nil {
-			t.Error("the laptop that the delta CRL revokes is admitted")
+			t.Error("AdmitsDevice accepted the laptop that the delta CRL revokes, want an error")
 		}
 	}
 }
@@ -100,7 +102,7 @@ func (s *sample) checkMCPEndpoints(c *resource.Configuration) {
 			Operation: policy.Operation{Tool: "search"},
 			SourceIP:  netip.MustParseAddr("192.0.2.1"), Region: "eu", Now: s.Time}
 		if d := c.Policy.Decide(&r); d.Allow != allowed || len(d.Errors) > 0 {
-			s.t.Errorf("a tool call at %s: %+v, want allowed %t", path, d, allowed)
+			s.t.Errorf("decision for a tool call at %s = %+v, want allowed = %t", path, d, allowed)
 		}
 	}
 }
@@ -110,7 +112,7 @@ func (s *sample) read(file string) []byte { return must.Get(os.ReadFile(s.path(f
 // checkOutboxIsDelivered checks that the sign-in and the sign-out that p1 had queued reach the leader.
 func (m *mesh) checkOutboxIsDelivered(control []string) {
 	m.t.Helper()
-	m.eventually("mia's sign-out", func() error {
+	m.eventually("mia's sign-out has reached p2", func() error {
 		return m.answers("p2", "mia", "/.iapmesh/user", http.StatusUnauthorized)
 	})
 
@@ -155,7 +157,7 @@ func (m *mesh) checkExportAndOwner(config iapmeshv1.ConfigServiceClient, latest 
 	t := m.t
 	t.Helper()
 	if latest.Reason != "retitled" {
-		t.Errorf("the reason for the latest change is %q", latest.Reason)
+		t.Errorf("reason of the latest change = %q, want \"retitled\"", latest.Reason)
 	}
 
 	const file = "export.yaml"
@@ -165,7 +167,7 @@ func (m *mesh) checkExportAndOwner(config iapmeshv1.ConfigServiceClient, latest 
 		Resources: []*iapmeshv1.Resource{latest.Resources[0].Before}, Delete: []string{"Zone/owned"},
 		Base: must.Get(resource.Bases(file, text, docs)), Exports: must.Get(resource.Exports(file, text, docs))}
 	if len(req.Base) != 1 {
-		t.Fatalf("the export has the bases %x", req.Base)
+		t.Fatalf("bases of the export = %x, want exactly one", req.Base)
 	}
 
 	isDeletion := func(c *iapmeshv1.ResourceChange) bool { return c.Action == "delete" }
@@ -173,7 +175,7 @@ func (m *mesh) checkExportAndOwner(config iapmeshv1.ConfigServiceClient, latest 
 		req.Owners = map[string]string{"Zone/owned": owner}
 		changes := must.Get(config.Apply(t.Context(), req)).Changes
 		if slices.ContainsFunc(changes, isDeletion) != deletes {
-			t.Errorf("as %s, the changes are %v, want a deletion: %t", owner, changes, deletes)
+			t.Errorf("changes as owner %s = %v, want a deletion = %t", owner, changes, deletes)
 		}
 	}
 }
@@ -204,6 +206,6 @@ func sessionsRenewWithoutLeader(t *testing.T, s *sample) {
 		req.Header.Add("Cookie", session.RenewalCookie+"="+s.Cookies[user+"-renewal"])
 		return m.responds("p1", req, want)
 	}
-	m.eventually("ana's renewal", func() error { return renews("ana", http.StatusForbidden) })
+	m.eventually("the proxy renews ana's session", func() error { return renews("ana", http.StatusForbidden) })
 	check(t, errors.Join(renews("lena", http.StatusUnauthorized), renews("mia", http.StatusUnauthorized)))
 }

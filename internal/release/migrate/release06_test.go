@@ -22,7 +22,7 @@ func (s *sample) checkFeaturesOf06(v *state.View) {
 	used := []string{feature.AppHeaders, feature.ZoneEditors, "admin-only-tokens", "console-emails",
 		"console-port", "dex-preset", "mfa-acr"}
 	if lost := feature.Missing(used, v.FeaturesInUse()); len(lost) > 0 {
-		s.t.Errorf("the mesh no longer uses %s", feature.Text(lost))
+		s.t.Errorf("features missing from the migrated mesh = %s, want none", feature.Text(lost))
 	}
 
 	s.checkFieldsOf06(v.Config)
@@ -42,13 +42,13 @@ func (s *sample) checkFieldsOf06(c *resource.Configuration) {
 	}
 
 	if dex := c.Providers["dex"]; dex.Preset != resource.Dex || !slices.Equal(dex.MFAACR, []string{"gold"}) {
-		t.Errorf("provider dex is %+v", dex)
+		t.Errorf("provider dex = %+v, want the dex preset and mfa_acr [gold]", dex)
 	}
 	if !c.Services["team-ci"].HasOnlyAdminTokens() {
-		t.Error("the token rule of team-ci has lost admin_only")
+		t.Error("the token rule of team-ci lacks admin_only, want it kept")
 	}
 	if s.format == 6 && len(c.Route("team.web").ResponseHeaders) != 1 {
-		t.Error("the editor's route has lost its Cache-Control header")
+		t.Error("the editor's route lacks its Cache-Control header, want it kept")
 	}
 }
 
@@ -85,7 +85,7 @@ func (m *mesh) checkEditorSession(control []string) {
 	})
 	applied := routes.GetWriters().GetAppliedByCaller()
 	if !slices.Equal(applied, []string{"Route/team.docs", "Route/team.web"}) {
-		m.t.Errorf("the editor has applied %q", applied)
+		m.t.Errorf("routes applied by the editor = %q, want Route/team.docs and Route/team.web", applied)
 	}
 
 	web := routes.Resources[0]

@@ -56,7 +56,7 @@ func (m *mesh) checkSignedRevocationIsCommitted() {
 // checkSnapshotTime checks that the leader still knows when the sample's snapshot was saved.
 func (m *mesh) checkSnapshotTime(control []string) {
 	m.t.Helper()
-	m.eventually("the time of the last snapshot", func() error {
+	m.eventually("a control node exports the time of the last snapshot", func() error {
 		for _, name := range control {
 			resp, err := http.Get("http://" + m.configs[name].Listen.Ops + "/metrics")
 			if err != nil {

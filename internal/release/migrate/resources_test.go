@@ -117,7 +117,7 @@ func TestResources(t *testing.T) {
 			result, err := migrate.Convert(with(entries, c.resources...), at, keys)
 			if c.refused != "" {
 				if !errors.Is(err, migrate.ErrRefused) || !strings.Contains(err.Error(), c.refused) {
-					t.Fatalf("error %v, want one with %q", err, c.refused)
+					t.Fatalf("Convert: got error %v, want ErrRefused containing %q", err, c.refused)
 				}
 				return
 			}
@@ -125,10 +125,10 @@ func TestResources(t *testing.T) {
 			check(t, err)
 			d := decide(must.Get(state.Build(result.Entries, at)).Config, "eng GET x /a", s.Time)
 			if d.Allow != c.allowed || len(d.Errors) > 0 || strings.HasPrefix(d.Reason, "refused") {
-				t.Errorf("%+v, want allowed %t", d, c.allowed)
+				t.Errorf("decision = %+v, want allowed = %t and no errors", d, c.allowed)
 			}
 			if notes := strings.Join(result.Notes, "\n"); !strings.Contains(notes, c.note) {
-				t.Errorf("no note has %q:\n%s", c.note, notes)
+				t.Errorf("no migration note contains %q; notes:\n%s", c.note, notes)
 			}
 		})
 	}
@@ -141,6 +141,6 @@ func TestSessionsLastAnHourByDefault(t *testing.T) {
 	entries = with(entries, stored("Settings", "mesh", `,"issuer":"https://a.test","sign_in_host":"a.test"`))
 	result := must.Get(migrate.Convert(entries, at, migrate.KeysOf(s.member("c2"))))
 	if got := must.Get(state.Build(result.Entries, at)).Config.Settings.Session.Max; got != resource.Duration(time.Hour) {
-		t.Errorf("session.max is %v", time.Duration(got))
+		t.Errorf("session.max = %v, want 1h", time.Duration(got))
 	}
 }

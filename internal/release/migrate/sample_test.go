@@ -146,7 +146,7 @@ func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Mem
 	for _, e := range entries {
 		// Release 0.1 used the prefix of the receipts for another kind of record.
 		if migrate.Needed([]store.Entry{e}) || s.format < 7 && strings.HasPrefix(e.Key, "receipt/") {
-			t.Errorf("%s is still there", e.Key)
+			t.Errorf("old-format record %s remains after the migration, want it removed", e.Key)
 		}
 	}
 
@@ -170,10 +170,10 @@ func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Mem
 	}
 
 	if r := v.Keyring.Revocations[keyring.RevokeSubject]["idp/bob"]; r == nil || !r.Block || r.Reason != "left" {
-		t.Errorf("the block of bob is %+v", r)
+		t.Errorf("revocation of bob = %+v, want a block with the reason \"left\"", r)
 	}
 	if key := s.key(v.Keyring, "edge.key"); key.Name != "edge" {
-		t.Errorf("the provisioning key is %+v", key)
+		t.Errorf("provisioning key = %+v, want the name edge", key)
 	}
 
 	var names []string
@@ -182,7 +182,7 @@ func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Mem
 	}
 	for name := range s.Ports {
 		if !slices.Contains(names, name) {
-			t.Errorf("node %s is not among %v", name, names)
+			t.Errorf("node %s is missing from the migrated nodes %v", name, names)
 		}
 	}
 	return v
@@ -206,12 +206,12 @@ func (s *sample) checkSecrets(k *keyring.Snapshot, m seal.Member) {
 	for name, secret := range k.Secrets {
 		var err error
 		if values[name], err = m.Open(k, secret.RecipientGroup, secret.Name); err != nil {
-			t.Errorf("secret %s: %v", name, err)
+			t.Errorf("cannot decrypt secret %s: %v", name, err)
 		}
 	}
 
 	if got := string(values["proxies/user-client"]); got != "the client secret of the sample" {
-		t.Errorf("the client secret is %q", got)
+		t.Errorf("client secret = %q, want the sample's client secret", got)
 	}
 
 	ca := k.ActiveAuthority()
@@ -224,7 +224,7 @@ func (s *sample) checkSecrets(k *keyring.Snapshot, m seal.Member) {
 
 	key := ed25519.NewKeyFromSeed(values["control/ca-"+ca.Serial])
 	if !key.Public().(ed25519.PublicKey).Equal(must.Get(s.profile().OwnRoot()).PublicKey) {
-		t.Error("the CA's key is not that of the root which the administrator trusts")
+		t.Error("the CA's key does not match the root in the administrator's profile")
 	}
 }
 
@@ -239,7 +239,7 @@ func (s *sample) checkDecisions(c *resource.Configuration) {
 		"eng GET wiki /": true, "eng POST wiki /": false, "eng GET wiki /private/x": false, "nobody GET wiki /": false,
 	} {
 		if d := decide(c, request, s.Time); d.Allow != allowed || len(d.Errors) > 0 {
-			s.t.Errorf("%s: %+v, want allowed %t", request, d, allowed)
+			s.t.Errorf("decision for %q = %+v, want allowed = %t", request, d, allowed)
 		}
 	}
 }

@@ -97,43 +97,45 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 	for began := false; !began; steps++ {
 		var err error
 		if began, err = m.lead(t, leaders[steps%2], 1); began == errors.Is(err, errInterrupted) || steps > 20 {
-			t.Fatalf("step %d: began %t, %v", steps, began, err)
+			t.Fatalf("step %d: finished = %t, error = %v; want either an interruption or a finished migration, within 20 steps",
+				steps, began, err)
 		}
 
 		c, err, _ := next()
 		check(t, err)
 		v := must.Get(state.Build(c.Entries, c.Revision))
 		if !c.Reset || c.Revision != m.Revision() || v.Config.Digest != want.Config.Digest {
-			t.Errorf("step %d: the proxy has another configuration, at revision %s", steps, c.Revision)
+			t.Errorf("step %d: the proxy's view at revision %s is not a reset to the fully migrated configuration at the latest revision",
+				steps, c.Revision)
 		}
 		if _, err := proxy.Open(v.Keyring, keyring.GroupProxies, "user-client"); err != nil {
-			t.Errorf("step %d: %v", steps, err)
+			t.Errorf("step %d: the proxy cannot decrypt the client secret: %v", steps, err)
 		}
 	}
 
 	if steps < 6 {
-		t.Errorf("only %d steps", steps)
+		t.Errorf("the migration took %d steps, want at least 6", steps)
 	}
 
 	after := m.Current().List("")
 	if v := s.checkWhole(after, m.Revision(), leaders[0]); v.Config.Digest != want.Config.Digest {
-		t.Error("the configuration differs from that of a migration in one piece")
+		t.Error("the configuration differs from the result of an uninterrupted migration, want the same digest")
 	}
 	for _, e := range entries { // sessions are checked against the revisions of these records
 		have, _ := m.Current().Get(e.Key)
 		if (strings.HasPrefix(e.Key, state.PrefixRevocation) || strings.HasPrefix(e.Key, state.PrefixSigningKey)) &&
 			have.Revision != e.Revision {
-			t.Errorf("%s was written again", e.Key)
+			t.Errorf("record %s was rewritten, want its revision unchanged", e.Key)
 		}
 	}
 
 	m.commits = 1
 	must.Get(m.Commit(t.Context(), store.Txn{Term: 7, Puts: []store.Entry{{Key: "later"}}}))
 	if c, _, _ := next(); c.Reset || len(c.Entries) != 1 {
-		t.Errorf("a change after the migration has %d entries", len(c.Entries))
+		t.Errorf("a change after the migration has %d entries, want an incremental change with 1", len(c.Entries))
 	}
 	if began, err := m.lead(t, leaders[0], 0); !began {
-		t.Errorf("the next leader migrates again: %v", err)
+		t.Errorf("the next leader tried to migrate again (error: %v), want no commits", err)
 	}
 }
 
@@ -144,10 +146,10 @@ func TestLaterFormatsAreNeverWritten(t *testing.T) {
 		entries, at := s.stored("c2")
 		m := newMemory(entries, at)
 		if began, err := m.lead(t, s.member("c2"), 0); !began {
-			t.Errorf("format %d: the leader writes: %v", format, err)
+			t.Errorf("format %d: the leader tried to commit (error: %v), want no migration", format, err)
 		}
 		if c, _, _ := m.watch(t, s.member("c2"))(); !maps.Equal(values(c.Entries, ""), values(entries, "")) {
-			t.Errorf("format %d: the node sees another state than it has", format)
+			t.Errorf("format %d: the watcher's state differs from the stored state, want it unchanged", format)
 		}
 	}
 }
@@ -164,7 +166,7 @@ func TestWhatCannotBeMigratedIsNeitherWrittenNorShown(t *testing.T) {
 	}{"a policy": {bad, "c2"}, "a leader without all keys": {good, "p1"}} {
 		if began, err := newMemory(c.entries, at).lead(t, s.member(c.leader), 0); began ||
 			!errors.Is(err, migrate.ErrRefused) {
-			t.Errorf("%s: began %t, %v", name, began, err)
+			t.Errorf("%s: leader started = %t, error = %v; want ErrRefused and no start", name, began, err)
 		}
 	}
 
@@ -180,7 +182,7 @@ func TestWhatCannotBeMigratedIsNeitherWrittenNorShown(t *testing.T) {
 	for c, err := range w.Watch(t.Context(), store.Revision{}) {
 		check(t, err)
 		if c.Revision.Index != at.Index+1 {
-			t.Errorf("the first view is of revision %s, want the one after %s", c.Revision, at)
+			t.Errorf("revision of the first view = %s, want the revision after %s", c.Revision, at)
 		}
 		break
 	}
@@ -216,6 +218,6 @@ func TestAStateOnWhich02HasRun(t *testing.T) {
 
 	v := s.checkWhole(m.Current().List(""), m.Revision(), leader)
 	if got := string(must.Get(leader.Open(v.Keyring, "control", "sign-ins"))); got != "by 0.2" {
-		t.Error("a secret that 0.2 has made was replaced")
+		t.Error("the migration replaced a secret that 0.2 created, want it kept")
 	}
 }

@@ -84,7 +84,7 @@ func TestNewNamesNeedAReason(t *testing.T) {
 
 			got := surface.CheckNewNames(released, current, tc.list)
 			if len(got) != min(len(tc.want), 1) || tc.want != "" && !strings.HasPrefix(got[0], tc.want) {
-				t.Errorf("findings are %q, want %q", got, tc.want)
+				t.Errorf("CheckNewNames = %q, want one finding that starts with %q (empty means none)", got, tc.want)
 			}
 		})
 	}
@@ -120,7 +120,7 @@ type (Kind = id.Kind; Check = id.Check; Reader = id.Reader); const Full = id.Ful
 		got = append(got, surface.CheckNewNames(moves.Rename("m", surface.ExportedNames("m", released)),
 			surface.ExportedNames("m", current), "")...)
 		if (len(got) == 0) != (tc.want == "") || !strings.Contains(strings.Join(got, "\n"), tc.want) {
-			t.Errorf("%s: findings are %q, want %q", name, got, tc.want)
+			t.Errorf("%s: findings = %q, want them to contain %q (empty means none)", name, got, tc.want)
 		}
 	}
 }

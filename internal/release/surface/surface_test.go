@@ -36,7 +36,7 @@ func checkEdits(t *testing.T, text string, read func(string) (surface.Surface, e
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if !strings.Contains(text, e.old) {
-				t.Fatalf("the text has no %q", e.old)
+				t.Fatalf("the text does not contain %q, so the edit would change nothing", e.old)
 			}
 			current, err := read(strings.Replace(text, e.old, e.with, 1))
 			if err != nil {
@@ -51,7 +51,7 @@ func checkEdits(t *testing.T, text string, read func(string) (surface.Surface, e
 func checkReported(t *testing.T, breaks []string, want string) {
 	t.Helper()
 	if got := strings.Join(breaks, "\n"); !strings.Contains(got, want) || want == "" && got != "" {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("reported breaks = %q, want them to contain %q (empty means none)", got, want)
 	}
 }
 
@@ -126,7 +126,7 @@ func TestFields(t *testing.T) {
 
 	got := surface.Fields(map[string]reflect.Type{"f": reflect.TypeFor[file]()})
 	if diff := cmp.Diff(want, got.Offers); diff != "" {
-		t.Error(diff)
+		t.Errorf("Offers (-want +got):\n%s", diff)
 	}
 }
 
@@ -180,12 +180,13 @@ func TestMetricsFindsAllThatAreDocumented(t *testing.T) {
 	cells := strings.Join(regexp.MustCompile("(?m)^\\| `iapmesh_[^|]*").FindAllString(string(page), -1), " ")
 	names := regexp.MustCompile(`iapmesh_\w+`).FindAllString(cells, -1)
 	if len(names) < 50 {
-		t.Fatalf("metrics.md has only %d metrics: does the pattern still fit?", len(names))
+		t.Fatalf("found %d metrics in metrics.md, want at least 50: check that the pattern still matches its tables",
+			len(names))
 	}
 
 	for _, name := range names {
 		if found.Offers[name] == "" {
-			t.Errorf("%s is not found in the source", name)
+			t.Errorf("Metrics does not find the documented metric %s in the source", name)
 		}
 	}
 }
@@ -250,7 +251,7 @@ func TestProviderWithDynamicAttributes(t *testing.T) {
 		for _, released := range []string{typed, dynamic} {
 			got := strings.Join(surface.Breaks(read(released), read(strings.Replace(dynamic, e.old, e.with, 1))), "\n")
 			if !strings.Contains(got, e.want) || e.want == "" && got != "" {
-				t.Errorf("%s: got %q, want %q", name, got, e.want)
+				t.Errorf("%s: reported breaks = %q, want them to contain %q (empty means none)", name, got, e.want)
 			}
 		}
 	}
@@ -261,7 +262,7 @@ func TestProviderWithDynamicAttributes(t *testing.T) {
 		object: false, dynamic: true, strings.Replace(object, "(Boolean)", "(Boolean, required)", 1): true,
 	} {
 		if got := surface.Breaks(empty, read(now)); len(got) > 0 != breaks {
-			t.Errorf("from an object without keys to %s: %q", now, got)
+			t.Errorf("breaks from an object without keys to %s = %q, want breaking = %v", now, got, breaks)
 		}
 	}
 }

@@ -76,7 +76,7 @@ func startSeaweedFS(t testing.TB, weed string) http.Handler {
 	} {
 		if err := await(step.method, step.url, step.status); err != nil {
 			text, _ := os.ReadFile(output.Name())
-			t.Fatalf("SeaweedFS does not start: %v\n%s", err, text)
+			t.Fatalf("SeaweedFS did not start: %v\n%s", err, text)
 		}
 	}
 

@@ -43,7 +43,7 @@ func TestFilter(t *testing.T) {
 			}
 
 			if diff := cmp.Diff(c.want, got, protocmp.Transform()); err != nil || diff != "" {
-				t.Errorf("%v (-want +got):\n%s", err, diff)
+				t.Errorf("filtered message (error: %v) (-want +got):\n%s", err, diff)
 			}
 
 			want := [3]int64{0, c.commits, c.resets}
@@ -51,7 +51,7 @@ func TestFilter(t *testing.T) {
 				want[0] = int64(proto.Size(c.sent))
 			}
 			if got := [3]int64{f.bytes.Load(), f.commits.Load(), f.resets.Load()}; got != want {
-				t.Errorf("bytes, commits and resets: %v, want %v", got, want)
+				t.Errorf("counted bytes, commits and resets = %v, want %v", got, want)
 			}
 		})
 	}

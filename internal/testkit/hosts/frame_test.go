@@ -37,12 +37,12 @@ func TestOffloadedFrameLosesSinglePackets(t *testing.T) {
 
 			ip := p[virtioHeader:]
 			if checksum(ip[:ipHeader]) != 0 || int(binary.BigEndian.Uint16(ip[ipLength:])) != len(ip) {
-				t.Errorf("%s: invalid IP header %x", losses, ip[:ipHeader])
+				t.Errorf("loss pattern %s: IP header = %x, want a valid checksum and length", losses, ip[:ipHeader])
 			}
 		}
 
 		if !slices.Equal(got, want) {
-			t.Errorf("%s: got %q, want %q", losses, got, want)
+			t.Errorf("loss pattern %s: surviving frames = %q, want %q", losses, got, want)
 		}
 	}
 }

@@ -23,7 +23,7 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 	n, err := hosts.New(hosts.Place{Name: "one", Region: "eu", Address: one},
 		hosts.Place{Name: "two", Region: "us", Address: two})
 	if fault.Is(err, fault.Unavailable) {
-		t.Skipf("this machine or user cannot make hosts: %v", err)
+		t.Skipf("this machine or user cannot create network namespaces: %v", err)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -62,7 +62,7 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 		}
 		defer c.Close()
 		if text, err := io.ReadAll(c); err != nil || string(text) != "hello" {
-			t.Errorf("read %q, %v", text, err)
+			t.Errorf("server greeting = %q (error: %v), want \"hello\"", text, err)
 		}
 		return nil
 	}
@@ -74,19 +74,19 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 
 	n.Break(hosts.Cut("eu", "us"))
 	if err := ask(two, short); err == nil {
-		t.Error("reached over a way that is cut")
+		t.Error("the connection succeeded across a partition, want an error")
 	}
 
 	n.Break()
 	if err := ask(two, long); err != nil {
-		t.Errorf("the way is whole again: %v", err)
+		t.Errorf("connection after the partition healed: got error %v, want success", err)
 	}
 
 	if err := n.Host("two").Move(three); err != nil {
 		t.Fatal(err)
 	}
 	if err := ask(three, long); err != nil {
-		t.Errorf("at the new address: %v", err)
+		t.Errorf("connection to the host's new address: got error %v, want success", err)
 	}
 
 	c := exec.Command("cat", "/proc/net/fib_trie")
@@ -97,6 +97,7 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 	}
 	if err := c.Wait(); err != nil || !strings.Contains(out.String(), three.String()) ||
 		strings.Contains(out.String(), one.String()) {
-		t.Errorf("a process of the host sees %v:\n%s", err, out.String())
+		t.Errorf("routing table of a process on host two (error: %v), want its own address and not that of host one:\n%s",
+			err, out.String())
 	}
 }

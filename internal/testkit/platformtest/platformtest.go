@@ -123,6 +123,6 @@ func (p *Platform) encode(value any) []byte {
 
 func (p *Platform) must(err error) {
 	if err != nil {
-		p.t.Errorf("the platform: %v", err)
+		p.t.Errorf("fake platform: %v", err)
 	}
 }

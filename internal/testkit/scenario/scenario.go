@@ -55,7 +55,7 @@ func CopyOfSession(t *testing.T, mesh *nodetest.Mesh, jar http.CookieJar) *nodet
 	echo := &url.URL{Scheme: "https", Host: nodetest.EchoHost, Path: "/"}
 	cookies := jar.Cookies(echo)
 	if !slices.ContainsFunc(cookies, func(c *http.Cookie) bool { return c.Name == session.CookieName }) {
-		t.Fatal("the browser has no session")
+		t.Fatal("the browser has no session cookie to copy")
 	}
 
 	for _, c := range cookies {
@@ -70,7 +70,7 @@ func CopyOfSession(t *testing.T, mesh *nodetest.Mesh, jar http.CookieJar) *nodet
 // that the other nodes do not appear to have stopped reporting.
 func OutlastLeaveAfter(mesh *nodetest.Mesh, leaving int) {
 	step, moved := 0, time.Time{}
-	mesh.Eventually("the silent proxies leave", func() bool {
+	mesh.Eventually("the silent proxies have left the mesh", func() bool {
 		left, reported, nodes := 0, 0, mesh.Status().Nodes
 		for _, n := range nodes {
 			if n.Node.Reason == keyring.ReasonLeaveAfter {

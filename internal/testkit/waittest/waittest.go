@@ -16,7 +16,7 @@ func Eventually(t testing.TB, what string, ok func() bool) {
 	for began := time.Now(); !ok(); {
 		waited := time.Since(began)
 		if waited > maxWait {
-			t.Fatalf("%s: not within %s", what, maxWait)
+			t.Fatalf("timed out waiting until %s (after %s)", what, maxWait)
 		}
 		<-time.After(min(max(waited/10, time.Millisecond), 5*time.Millisecond))
 	}

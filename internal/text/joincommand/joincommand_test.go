@@ -10,6 +10,6 @@ func TestDirectOmitsLoopbackAndQuotesIPv6(t *testing.T) {
 	t.Parallel()
 	got, onlyLoopback := joincommand.Direct([]string{"127.0.0.1:7443", "192.0.2.1:7443", "[2001:db8::1]:7443"})
 	if want := "iapmesh setup --join '192.0.2.1:7443,[2001:db8::1]:7443'"; got != want || onlyLoopback {
-		t.Errorf("got %q, %t, want %q, false", got, onlyLoopback, want)
+		t.Errorf("Direct = %q, %t; want %q, false", got, onlyLoopback, want)
 	}
 }

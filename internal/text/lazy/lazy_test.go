@@ -11,7 +11,7 @@ func TestInvalidPatternFailsTestsEvenIfUnused(t *testing.T) {
 	t.Parallel()
 	defer func() {
 		if recover() == nil {
-			t.Error("MustCompile accepted an invalid pattern")
+			t.Error("MustCompile accepted an invalid pattern, want a panic")
 		}
 	}()
 
@@ -29,11 +29,11 @@ func TestProgramParsesOnceOnFirstUse(t *testing.T) { // not parallel: it changes
 		return len(source)
 	}, "abc")
 	if calls != 0 {
-		t.Fatal("parsed before the first use")
+		t.Fatal("the parse function ran before the first use, want it deferred")
 	}
 
 	if got := length(); got != 3 {
-		t.Errorf("got %d, want 3", got)
+		t.Errorf("parsed value = %d, want 3", got)
 	}
 	if allocs := testing.AllocsPerRun(100, func() { length() }); allocs != 0 || calls != 1 {
 		t.Errorf("%v allocations per use and %d calls to parse, want 0 and 1", allocs, calls)

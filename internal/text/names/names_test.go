@@ -15,7 +15,7 @@ func TestValidRegion(t *testing.T) {
 		"eu_west": false, "é": false,
 	} {
 		if err := names.ValidRegion(region); (err == nil) != want {
-			t.Errorf("%q: %v", region, err)
+			t.Errorf("ValidRegion(%q): got error %v, want valid = %v", region, err, want)
 		}
 	}
 }
@@ -27,7 +27,7 @@ func TestSuggest(t *testing.T) {
 		strings.Repeat("wiki", 100): ": expected one of wiki, shop",
 	} {
 		if got := names.Suggest(word, []string{"wiki", "shop"}); got != want {
-			t.Errorf("%s: %q, want %q", word, got, want)
+			t.Errorf("Suggest(%s) = %q, want %q", word, got, want)
 		}
 	}
 }

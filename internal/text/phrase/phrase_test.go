@@ -35,7 +35,7 @@ func TestPhrases(t *testing.T) {
 		{phrase.Escape(`"a\n" isn't b`), `"a\n" isn't b`},
 	} {
 		if c[0] != c[1] {
-			t.Errorf("got %q, want %q", c[0], c[1])
+			t.Errorf("formatted phrase = %q, want %q", c[0], c[1])
 		}
 	}
 }

@@ -19,7 +19,8 @@ func FuzzFocusChangesNoAnswer(f *testing.F) {
 		focused.AddUser(account, email, nil)
 
 		if all.Has(n) != focused.Has(n) || n.Doubt(all) != n.Doubt(focused) || n.Typo(all) != n.Typo(focused) {
-			t.Errorf("got %q, want %q", n.Doubt(focused)+n.Typo(focused), n.Doubt(all)+n.Typo(all))
+			t.Errorf("hints with NewKnownFor = %q, want %q as with NewKnown, and the same result from Has",
+				n.Doubt(focused)+n.Typo(focused), n.Doubt(all)+n.Typo(all))
 		}
 	})
 }
@@ -29,6 +30,6 @@ func TestFocusSkipsUnrelatedUsers(t *testing.T) {
 	known := spelling.NewKnownFor([]spelling.Name{spelling.OfUser("ana@example.com")})
 	known.AddUser("okta/bob", "bob@example.com", nil)
 	if known.Has(spelling.OfUser("okta/bob")) {
-		t.Error("an unrelated account was stored")
+		t.Error("Has(okta/bob) = true, want an unrelated account not to be stored")
 	}
 }

@@ -44,7 +44,7 @@ func TestUnlikelyNames(t *testing.T) {
 			n := spelling.Name{Kind: kind, Text: text}
 			said := n.Doubt(known) + n.Typo(known)
 			if err := n.Check(); err != nil || !strings.Contains(said, want) || want == "" && said != "" {
-				t.Errorf("%s: %q, %v; want %q", n, said, err, want)
+				t.Errorf("hint for %s = %q (Check error: %v), want one containing %q (empty means none)", n, said, err, want)
 			}
 		}
 	}
@@ -63,15 +63,15 @@ func FuzzName(f *testing.F) {
 			spelling.EmailPattern, spelling.DomainPattern, spelling.Claim} {
 			n := spelling.Name{Kind: kind, Text: text}
 			if said := n.Doubt(known) + n.Typo(known); said != "" && known.Has(n) {
-				t.Errorf("a known name is doubted: %s", said)
+				t.Errorf("a known name has the hint %s, want none", said)
 			}
 			if err := n.Check(); err != nil && !fault.Is(err, fault.Invalid) {
-				t.Errorf("%s: %v is not Invalid", n, err)
+				t.Errorf("Check of %s: got error %v, want Invalid", n, err)
 			}
 
 			i := min(int(at), len(text))
 			if n.Text = text[:i] + "\u200b" + text[i:]; n.Check() == nil {
-				t.Errorf("%s is accepted", n)
+				t.Errorf("Check accepted %s with a zero-width space, want an error", n)
 			}
 		}
 	})
@@ -89,7 +89,8 @@ func FuzzInCedar(f *testing.F) {
 		}
 		alone := spelling.InCedar(text)
 		if both := spelling.InCedar(first + text); len(alone) > 0 && len(both) != len(alone)+1 {
-			t.Errorf("alone, it names %v; after another policy, %v", alone, both)
+			t.Errorf("InCedar finds %v in the policy alone, and %v after another policy; want exactly one more name",
+				alone, both)
 		}
 	})
 }

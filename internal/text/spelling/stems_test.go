@@ -30,7 +30,7 @@ func TestNearGroups(t *testing.T) {
 		known := spelling.KnownGroups(map[string]bool{c.known: true})
 		n := spelling.Name{Kind: spelling.Group, Text: c.written}
 		if typo, slip := n.Typo(known), n.Slip(known); (typo != "") != c.typo || (slip != "") != c.slip {
-			t.Errorf("%+v: Typo %q, Slip %q", c, typo, slip)
+			t.Errorf("case %+v: Typo = %q, Slip = %q; want each non-empty exactly if the case says so", c, typo, slip)
 		}
 	}
 }

@@ -57,7 +57,7 @@ func TestDecodeKeepsWhatIsLeftOut(t *testing.T) {
 	want.Listen.Ops = "127.0.0.1:1"
 
 	if d := cmp.Diff(want, got, cmp.AllowUnexported(config{})); d != "" {
-		t.Error(d)
+		t.Errorf("decoded config (-want +got):\n%s", d)
 	}
 }
 
@@ -78,10 +78,10 @@ func TestDecodeNamesAllProblemsAtOnce(t *testing.T) {
 	}
 
 	if !fault.Is(err, fault.Invalid) {
-		t.Fatalf("%v is not Invalid", err)
+		t.Fatalf("Decode: got error %v, want Invalid", err)
 	}
 	if d := cmp.Diff(want, strings.Split(err.Error(), "\n")); d != "" {
-		t.Error(d)
+		t.Errorf("reported problems (-want +got):\n%s", d)
 	}
 }
 
@@ -97,7 +97,7 @@ func TestLineOf(t *testing.T) {
 		"name": 2, "parts": 3, "parts[1]": 5, "parts[1].line": 6, "parts[9].line": 3, "none": 0, "": 0,
 	} {
 		if got := docs[0].LineOf(field); got != want {
-			t.Errorf("%s: line %d, want %d", field, got, want)
+			t.Errorf("LineOf(%q) = %d, want %d", field, got, want)
 		}
 	}
 }
@@ -111,7 +111,7 @@ func FuzzDecode(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		if err := decode(text, &config{}); err != nil && !fault.Is(err, fault.Invalid) {
-			t.Fatalf("%v is not Invalid", err)
+			t.Fatalf("Decode: got error %v, want nil or Invalid", err)
 		}
 	})
 }

@@ -34,10 +34,10 @@ func TestEveryWayToSaveReadsTheSame(t *testing.T) {
 		"UTF-16BE without BOM": inUTF16(binary.BigEndian, clean),
 	} {
 		if got, err := usertext.Read("f", strings.NewReader(saved), 100); err != nil || string(got) != clean {
-			t.Errorf("%s: %q, %v", name, got, err)
+			t.Errorf("%s: Read = %q, %v; want the normalized text", name, got, err)
 		}
 		if got, isText := usertext.Secret([]byte(saved)); !isText || string(got) != clean {
-			t.Errorf("%s, as a secret: %q", name, got)
+			t.Errorf("%s: Secret = %q, want the normalized text, recognized as text", name, got)
 		}
 	}
 }
@@ -55,7 +55,7 @@ func TestRefusalsNameTheEncoding(t *testing.T) {
 	} {
 		_, err := usertext.Read("f", strings.NewReader(saved), 100)
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%q: %v, want %q", saved, err, want)
+			t.Errorf("Read(%q): got error %v, want one containing %q", saved, err, want)
 		}
 	}
 }
@@ -69,7 +69,7 @@ func TestBinarySecretsStay(t *testing.T) {
 			_, _ = random.Read(secret)
 			copy(secret, begin)
 			if got, isText := usertext.Secret(bytes.Clone(secret)); isText || !bytes.Equal(got, secret) {
-				t.Fatalf("%x became %x", secret, got)
+				t.Fatalf("Secret(%x) = %x, want the bytes unchanged and not treated as text", secret, got)
 			}
 		}
 	}
@@ -82,7 +82,7 @@ func FuzzDecode(f *testing.F) {
 	f.Fuzz(func(t *testing.T, data []byte) {
 		text, err := usertext.Decode(data)
 		if err == nil && (bytes.ContainsRune(text, '\r') || bytes.HasPrefix(text, []byte("\uFEFF"))) {
-			t.Fatalf("%q became %q", data, text)
+			t.Fatalf("Decode(%q) = %q, want no carriage return and no byte order mark", data, text)
 		}
 	})
 }

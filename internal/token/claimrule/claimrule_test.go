@@ -16,7 +16,7 @@ func TestAllowsAnyBranchReadsGitLabSubjects(t *testing.T) {
 		"system:serviceaccount:billing:*":                 false,
 	} {
 		if got := claimrule.AllowsAnyBranch(map[string][]string{"sub": {subject}}); got != want {
-			t.Errorf("%s: got %t, want %t", subject, got, want)
+			t.Errorf("AllowsAnyBranch for the subject %s = %t, want %t", subject, got, want)
 		}
 	}
 }

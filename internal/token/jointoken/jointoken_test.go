@@ -65,24 +65,25 @@ func TestRefusalsTellTheSenderNothingOfTheRule(t *testing.T) {
 		_, err := v.Verify(t.Context(), ruleOf(p), tc.token, func() time.Time { return now })
 		refusal, ok := errors.AsType[*jointoken.Refusal](err)
 		if !ok || !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), tc.says) {
-			t.Errorf("%s: %v, want a refusal with %q", name, err, tc.says)
+			t.Errorf("%s: Verify: got error %v, want a Denied refusal containing %q", name, err, tc.says)
 			continue
 		}
 
 		for _, hidden := range []string{p.URL, audience, "serviceaccount", "namespace"} {
 			if strings.Contains(err.Error(), hidden) {
-				t.Errorf("%s: the sender learns %s: %v", name, hidden, err)
+				t.Errorf("%s: the error reveals %s from the rule, want it hidden: %v", name, hidden, err)
 			}
 		}
 		for part := range strings.SplitSeq(tc.token, ".") {
 			if len(part) > 8 && strings.Contains(err.Error()+refusal.Detail, part) {
-				t.Errorf("%s: the token is quoted: %v: %s", name, err, refusal.Detail)
+				t.Errorf("%s: the error or its detail quotes the token, want it omitted: %v: %s", name, err, refusal.Detail)
 			}
 		}
 	}
 
 	if got := stranger.Requests.Load(); got != 0 || p.Requests.Load() != 2 {
-		t.Errorf("the issuer got %d requests, and the one that a token names %d", p.Requests.Load(), got)
+		t.Errorf("requests to the rule's issuer = %d, to the issuer that only a token names = %d; want 2 and 0",
+			p.Requests.Load(), got)
 	}
 }
 
@@ -95,10 +96,10 @@ func TestEverySpellingOfATokenHasOneDigest(t *testing.T) {
 
 	first, err := verify(token)
 	if err != nil || first.Issuer != p.URL || first.Subject != platformtest.Subject {
-		t.Fatalf("%+v, %v", first, err)
+		t.Fatalf("Verify = %+v, %v; want the platform's issuer and subject", first, err)
 	}
 	if _, err := verify(p.Twin(token)); err != nil {
-		t.Fatalf("the other signature: %v", err)
+		t.Fatalf("Verify of the token with the equivalent ECDSA signature: got error %v, want success", err)
 	}
 
 	spellings := []string{p.Twin(token), token + "\n", token + "=="}
@@ -109,12 +110,12 @@ func TestEverySpellingOfATokenHasOneDigest(t *testing.T) {
 	}
 	for _, spelling := range spellings {
 		if got, err := verify(spelling); err == nil && !bytes.Equal(got.Digest, first.Digest) {
-			t.Errorf("%q counts as another token", spelling)
+			t.Errorf("the re-encoded token %q has a different digest, want the same one", spelling)
 		}
 	}
 
 	if next, err := verify(p.Pod(audience, time.Now(), nil)); err != nil || bytes.Equal(next.Digest, first.Digest) {
-		t.Errorf("another token: %+v, %v", next, err)
+		t.Errorf("Verify of a second token = %+v, %v; want success and a different digest", next, err)
 	}
 }
 
@@ -161,7 +162,7 @@ func TestTokensOfGCPAndAWS(t *testing.T) {
 					Claims: map[string][]string{name: {want}}}
 				got, err := new(jointoken.Verifier).Verify(t.Context(), rule, token, time.Now)
 				if (err == nil) != fits || fits && got.Subject != tc.subject {
-					t.Errorf("%s=%s: %+v, %v", name, want, got, err)
+					t.Errorf("Verify with the rule %s=%s: got %+v, %v; want accepted = %v", name, want, got, err, fits)
 				}
 			}
 		}
@@ -181,26 +182,26 @@ func TestKeysOfAnIssuerComeAndGo(t *testing.T) {
 	token := p.Pod(audience, now, nil)
 	p.Down.Store(true)
 	if err := verify(0, token); !fault.Is(err, fault.Unavailable) || strings.Contains(err.Error(), p.URL) {
-		t.Errorf("the issuer does not answer: %v", err)
+		t.Errorf("Verify while the issuer is down: got error %v, want Unavailable without the issuer's URL", err)
 	}
 
 	p.Down.Store(false)
 	if err := verify(time.Minute, token); err != nil {
-		t.Errorf("it answers again: %v", err)
+		t.Errorf("Verify after the issuer recovered: got error %v, want success", err)
 	}
 
 	p.Down.Store(true)
 	if err := verify(6*time.Minute, token); err != nil {
-		t.Errorf("by the keys that are known: %v", err)
+		t.Errorf("Verify with cached keys while the issuer is down: got error %v, want success", err)
 	}
 
 	p.Down.Store(false)
 	p.ReplaceKey()
 	if err := verify(6*time.Minute, token); !fault.Is(err, fault.Denied) {
-		t.Errorf("by a key that was withdrawn: %v", err)
+		t.Errorf("Verify of a token signed by a withdrawn key: got error %v, want Denied", err)
 	}
 	if err := verify(0, p.Pod(audience, now, nil)); err != nil {
-		t.Errorf("by the new key: %v", err)
+		t.Errorf("Verify of a token signed by the new key: got error %v, want success", err)
 	}
 }
 
@@ -220,7 +221,7 @@ func TestCheckRule(t *testing.T) {
 		"the CA's key":    {keyring.TokenRule{CA: p.CA + "-----BEGIN EC PRIVATE KEY-----"}, "a private key"},
 	} {
 		if err := jointoken.CheckRule(&tc.rule); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.says) {
-			t.Errorf("%s: %v, want %q", name, err, tc.says)
+			t.Errorf("%s: CheckRule: got error %v, want Invalid containing %q", name, err, tc.says)
 		}
 	}
 }
@@ -235,7 +236,7 @@ func FuzzVerify(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		for _, token := range []string{text, p.Sign([]byte(text))} {
 			if _, err := v.Verify(t.Context(), rule, token, time.Now); !fault.Is(err, fault.Denied) {
-				t.Errorf("%q: %v", text, err)
+				t.Errorf("Verify of the input %q: got error %v, want Denied", text, err)
 			}
 		}
 	})

@@ -74,7 +74,7 @@ func TestUnusableEntriesAreLeftOut(t *testing.T) {
 			_, err = jwks.Fixed(keys).VerifySignature(t.Context(), token)
 		}
 		if (err == nil) != tc.ok {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: verifying the token: got error %v, want success = %v", name, err, tc.ok)
 		}
 	}
 }
@@ -134,8 +134,8 @@ func TestRefetch(t *testing.T) {
 		got := map[string]bool{"ok": string(payload) == "payload", "refused": errors.Is(err, jwks.ErrSignature),
 			"unavailable": fault.Is(err, fault.Unavailable)}
 		if !got[step.want] || i.fetches.Load() != step.fetches {
-			t.Errorf("%s: %v after %d fetches, want %s after %d", step.name, err, i.fetches.Load(), step.want,
-				step.fetches)
+			t.Errorf("%s: got error %v after %d fetches, want %s after %d",
+				step.name, err, i.fetches.Load(), step.want, step.fetches)
 		}
 	}
 }
@@ -157,7 +157,7 @@ func TestConcurrentTokensShareAFetch(t *testing.T) {
 	calls.Wait()
 
 	if n := i.fetches.Load(); n != 1 {
-		t.Errorf("%d fetches", n)
+		t.Errorf("JWKS fetches = %d, want 1", n)
 	}
 }
 
@@ -170,7 +170,7 @@ func FuzzParse(f *testing.F) {
 		}
 		for _, key := range keys.Tokens {
 			if !key.IsPublic() {
-				t.Errorf("a key of type %T", key.Key)
+				t.Errorf("Parse returned a key of type %T, want only public keys", key.Key)
 			}
 		}
 	})

@@ -65,13 +65,13 @@ func FuzzMakePrivate(f *testing.F) {
 		h := http.Header{"Cache-Control": {first, second}, "Surrogate-Control": {first, second}}
 		cachecontrol.MakePrivate(h, http.StatusOK, nil)
 		if got := h["Cache-Control"]; !strings.HasPrefix(got[0]+",", "private,") || cachecontrol.AllowsSharing(got) {
-			t.Errorf("not private: %q", got)
+			t.Errorf("Cache-Control = %q, want it to start with private and allow no sharing", got)
 		}
 
 		again := h.Clone()
 		cachecontrol.MakePrivate(again, http.StatusOK, nil)
 		if diff := cmp.Diff(h, again); diff != "" {
-			t.Errorf("a second proxy changes the headers:\n%s", diff)
+			t.Errorf("a second MakePrivate changed the headers (-first +second):\n%s", diff)
 		}
 	})
 }

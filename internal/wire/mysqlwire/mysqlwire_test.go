@@ -19,7 +19,7 @@ func FuzzLogin(f *testing.F) {
 			return
 		}
 		if again, err := mysqlwire.ParseLogin(first.Payload(), mysqlwire.Understood); !reflect.DeepEqual(first, again) {
-			t.Errorf("%+v becomes %+v: %v", first, again, err)
+			t.Errorf("login %+v became %+v after re-encoding (error: %v), want it unchanged", first, again, err)
 		}
 	})
 }
@@ -34,7 +34,7 @@ func FuzzGreeting(f *testing.F) {
 			return
 		}
 		if again, err := mysqlwire.ParseGreeting(first.Payload()); !reflect.DeepEqual(first, again) {
-			t.Errorf("%+v becomes %+v: %v", first, again, err)
+			t.Errorf("greeting %+v became %+v after re-encoding (error: %v), want it unchanged", first, again, err)
 		}
 	})
 }

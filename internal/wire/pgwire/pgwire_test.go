@@ -15,10 +15,10 @@ func TestPgxReadsAFatalError(t *testing.T) {
 	message := pgwire.Fatal(pgwire.AdminShutdown, "a\x00Cb")
 	got, err := pgproto3.NewFrontend(bytes.NewReader(message), nil).Receive()
 	if e, ok := got.(*pgproto3.ErrorResponse); !ok || e.Severity != "FATAL" || e.Code != "57P01" || e.Message != "aCb" {
-		t.Errorf("got %+v, %v", got, err)
+		t.Errorf("pgx received %+v, %v; want a FATAL error with code 57P01 and message \"aCb\"", got, err)
 	}
 	if kind, size := pgwire.Header(message); kind != 'E' || size != int64(len(message)) {
-		t.Errorf("the header says %q, %d bytes", kind, size)
+		t.Errorf("Header = %q, %d bytes; want 'E' and the message's length", kind, size)
 	}
 }
 
@@ -32,9 +32,10 @@ func FuzzReadFirst(f *testing.F) {
 		read := b[:len(b)-r.Len()]
 		switch {
 		case errors.As(err, new(*pgwire.LengthError)) && len(read) != 4, len(read) > pgwire.MaxLogin:
-			t.Errorf("it has read %d bytes: %v", len(read), err)
+			t.Errorf("ReadFirst consumed %d bytes (error: %v), want at most MaxLogin, and exactly 4 for a length error",
+				len(read), err)
 		case err == nil && !bytes.Equal(pgwire.First(code, message[8:]), read):
-			t.Errorf("got %q, with the code %d, of %q", message, code, read)
+			t.Errorf("ReadFirst = %q with code %d, want it to re-encode to the consumed bytes %q", message, code, read)
 		}
 	})
 }

@@ -33,7 +33,7 @@ func TestListed(t *testing.T) {
 		"http://, https:// or ssh://": scheme.Listed(ssh, "or", "http", "https"),
 	} {
 		if got != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("Listed = %q, want %q", got, want)
 		}
 	}
 }

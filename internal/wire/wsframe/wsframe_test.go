@@ -22,11 +22,11 @@ func TestParse(t *testing.T) {
 	t.Parallel()
 	for text, want := range headers {
 		if got, complete := wsframe.Parse([]byte(text)); got != want || !complete {
-			t.Errorf("%q: %+v, %t; want %+v", text, got, complete, want)
+			t.Errorf("Parse(%q) = %+v, %t; want %+v, true", text, got, complete, want)
 		}
 		for n := range len(text) {
 			if _, complete := wsframe.Parse([]byte(text[:n])); complete {
-				t.Errorf("%q is complete after %d bytes", text, n)
+				t.Errorf("Parse reports %q as complete after only %d bytes, want incomplete", text, n)
 			}
 		}
 	}
@@ -41,7 +41,8 @@ func FuzzParse(f *testing.F) {
 		whole, _ := wsframe.Parse(b)
 		for n := range min(len(b), 14) + 1 {
 			if h, complete := wsframe.Parse(b[:n]); complete && h != whole || !complete && n == 14 {
-				t.Fatalf("after %d bytes: %+v, %t; in the end: %+v", n, h, complete, whole)
+				t.Fatalf("Parse of the first %d bytes = %+v, %t; want %+v once complete, and complete within 14 bytes",
+					n, h, complete, whole)
 			}
 		}
 	})

@@ -32,7 +32,7 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 
 	for i := range 50_000 { // a busy proxy whose users all sign out within ten minutes
 		if err := end(true, "signed out"); err != nil {
-			t.Fatalf("user %d: %v", i, err)
+			t.Fatalf("sign-out %d failed: %v", i, err)
 		}
 	}
 
@@ -64,13 +64,13 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 		_ = end(false, invented)
 	}
 	if len(stand) != provision.MaxUnprovedEnds {
-		t.Errorf("%d invented sessions stand, want %d", len(stand), provision.MaxUnprovedEnds)
+		t.Errorf("stored revocations of sessions without a token = %d, want %d", len(stand), provision.MaxUnprovedEnds)
 	}
 }
 
 func wantKind(t *testing.T, what string, err error, kind fault.Kind, says string) {
 	t.Helper()
 	if !fault.Is(err, kind) || !strings.Contains(err.Error(), says) {
-		t.Errorf("%s: %v, want %v, with %q", what, err, kind, says)
+		t.Errorf("%s: got error %v, want kind %v and a message that contains %q", what, err, kind, says)
 	}
 }

@@ -43,7 +43,7 @@ func TestADryRunOfRelease01IsRefused(t *testing.T) {
 
 	if _, err := receiveSnapshot(&sent{parts: [][]byte{part}}); err == nil ||
 		!strings.Contains(err.Error(), "a field that this node does not recognize") {
-		t.Errorf("got %v", err)
+		t.Errorf("receiveSnapshot: got error %v, want one about an unrecognized field", err)
 	}
 }
 
@@ -79,7 +79,7 @@ func FuzzReceiveSnapshot(f *testing.F) {
 
 	if in, err := receiveSnapshot(&sent{parts: [][]byte{begin, middle, end}}); err != nil ||
 		len(in.Entries) != 2 || in.Statement.Mesh != "m-1" || len(in.Reported) != 1 {
-		f.Fatalf("a good snapshot: %v, %v", in, err)
+		f.Fatalf("receiveSnapshot of a valid snapshot = %v, %v; want two entries and one denial for mesh m-1", in, err)
 	}
 
 	f.Add(begin, middle, end)
@@ -98,7 +98,7 @@ func FuzzReceiveSnapshot(f *testing.F) {
 		for i, e := range in.Entries {
 			if e.Key == "" || i > 0 && e.Key <= in.Entries[i-1].Key || len(e.Key) > store.MaxKey ||
 				len(e.Value) > store.MaxBytes {
-				t.Fatalf("record %d, %q, was taken", i, e.Key)
+				t.Fatalf("accepted record %d (%q), which is empty, out of order or too large", i, e.Key)
 			}
 		}
 	})

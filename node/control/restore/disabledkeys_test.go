@@ -68,7 +68,7 @@ func TestDisabledKeyWarnings(t *testing.T) {
 
 		if (got == "") != (tc.want == "") || !strings.Contains(got, tc.want) ||
 			tc.want != resume && strings.Contains(got, "--undo") {
-			t.Errorf("%s: got %q, want %q", name, got, tc.want)
+			t.Errorf("%s: warning = %q, want it to suggest %q", name, got, tc.want)
 		}
 	}
 }

@@ -93,7 +93,7 @@ func TestWhichRoutesCannotBeServed(t *testing.T) {
 			want = []string{"route wiki cannot be served: " + tc.want}
 		}
 		if diff := cmp.Diff(want, warningsOf(tc.proxies, routeIn("wiki", tc.regions...))); diff != "" {
-			t.Errorf("%s: -want +got:\n%s", name, diff)
+			t.Errorf("%s: warnings (-want +got):\n%s", name, diff)
 		}
 	}
 }
@@ -105,7 +105,7 @@ func TestDelegatedRouteNeedsAProxyInItsRegion(t *testing.T) {
 
 	want := []string{"route shop.web cannot be served: no proxy can reach the upstreams in region us: none has joined"}
 	if diff := cmp.Diff(want, warningsOf([]string{"a eu"}, route)); diff != "" {
-		t.Errorf("-want +got:\n%s", diff)
+		t.Errorf("warnings (-want +got):\n%s", diff)
 	}
 }
 
@@ -123,7 +123,7 @@ func TestThousandsOfRoutesShareFewWarnings(t *testing.T) {
 	got := warningsOf(proxies, routes...)
 	if len(got) != maxRouteWarnings+1 || !strings.HasPrefix(got[0], "routes r0, r1, r2 and 97 more cannot") ||
 		!strings.HasPrefix(got[maxRouteWarnings], "routes r2000, r2001, r2002 and 2997 more cannot") {
-		t.Errorf("%q", got)
+		t.Errorf("warnings = %q, want maxRouteWarnings merged warnings and one for all remaining routes", got)
 	}
 }
 
@@ -135,7 +135,7 @@ func TestFailingAccountAffectsNoRoute(t *testing.T) {
 	for code, want := range map[string][]string{"": {"wiki"}, diag.WarnAccountCheck: nil} {
 		w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER, Subject: "corp", Code: code}
 		if diff := cmp.Diff(want, im.of(w)); diff != "" {
-			t.Errorf("code %q (-want +got):\n%s", code, diff)
+			t.Errorf("routes affected by a warning with code %q (-want +got):\n%s", code, diff)
 		}
 	}
 }

@@ -13,7 +13,7 @@ func TestNotLeaderErrorHasCodeAndLeader(t *testing.T) {
 	for leader, code := range map[string]string{"": "no_leader", "n-1": "not_leader"} {
 		err := fault.ToStatus(&txn.NotLeaderError{ID: leader})
 		if fault.CodeOf(err) != code || diag.Node.In(err) != leader {
-			t.Errorf("leader %q: got %+v, want the code %s", leader, fault.InfoOf(err), code)
+			t.Errorf("leader %q: error info = %+v, want code %s and that leader", leader, fault.InfoOf(err), code)
 		}
 	}
 }

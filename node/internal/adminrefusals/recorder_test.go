@@ -98,7 +98,7 @@ func TestFloodIsCountedAndHidesNoOtherCaller(t *testing.T) {
 		f.want(t, "admin/noisy", 60, 4940)
 		f.want(t, "admin/quiet", 2, 0)
 		if len(f.records) > 100 {
-			t.Errorf("one caller with many addresses caused %d records", len(f.records))
+			t.Errorf("one caller with many addresses caused %d audit records, want at most 100", len(f.records))
 		}
 
 		// The limit starts again, and the last counts are written at shutdown.
@@ -176,7 +176,7 @@ func TestOtherNodesWriteOnlyWhatTheyMay(t *testing.T) {
 		f.want(t, "admin/ana", 0, 70)
 		for _, r := range f.records {
 			if doubt := new(audit.Writer).Implausible(&r); doubt != "" {
-				t.Errorf("%+v counts as forged: %s", r, doubt)
+				t.Errorf("record %+v would be flagged as forged: %s", r, doubt)
 			}
 		}
 	})

@@ -69,7 +69,7 @@ func TestEverythingArrivesInOrderWithoutAFurtherWrite(t *testing.T) {
 
 	got := make([]byte, len(want))
 	if _, err := io.ReadFull(theirs, got); err != nil || !bytes.Equal(got, want) {
-		t.Errorf("other bytes have arrived: %v", err)
+		t.Errorf("the received bytes differ from the written bytes (read error %v)", err)
 	}
 }
 
@@ -101,12 +101,12 @@ func TestWritesAreSentTogetherOnlyAfterBegin(t *testing.T) {
 		}
 
 		if n := calls(); n != writes {
-			t.Errorf("%d calls before Begin", n)
+			t.Errorf("writes to the underlying connection before Begin = %d, want %d", n, writes)
 		}
 
 		c.Begin()
 		if n := calls(); n == 0 || n > writes/2 {
-			t.Errorf("%d calls after Begin", n)
+			t.Errorf("writes to the underlying connection after Begin = %d, want at least 1 and at most half of %d", n, writes)
 		}
 	})
 }
@@ -132,7 +132,7 @@ func TestLittleIsKeptForAClientThatDoesNotRead(t *testing.T) {
 	}
 	c.Close() // must unblock the pending write
 	if total := <-taken; total > 64<<10 {
-		t.Errorf("%d bytes were taken", total)
+		t.Errorf("Write accepted %d bytes for a client that does not read, want at most 64 KiB", total)
 	}
 }
 
@@ -147,14 +147,14 @@ func TestNothingFollowsBytesThatWereLost(t *testing.T) {
 
 	_ = c.SetDeadline(time.Now())
 	if _, err := c.Write([]byte("late")); !errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Errorf("after the deadline: %v", err)
+		t.Errorf("Write after the deadline: got error %v, want ErrDeadlineExceeded", err)
 	}
 
 	_ = c.SetDeadline(time.Time{})
 	go func() { _, _ = io.Copy(io.Discard, theirs) }()
 	for range 2 {
 		if _, err := c.Write([]byte("next")); !errors.Is(err, os.ErrDeadlineExceeded) {
-			t.Errorf("without a deadline: %v", err)
+			t.Errorf("Write after clearing the deadline: got error %v, want it to keep failing with ErrDeadlineExceeded", err)
 		}
 		c.Begin()
 	}
@@ -179,7 +179,7 @@ func TestTLSLosesNothingWhenItCloses(t *testing.T) {
 
 		got, err := io.ReadAll(tls.Client(theirs, &tls.Config{InsecureSkipVerify: true}))
 		if string(got) != "the last words" || err != nil {
-			t.Errorf("%q, %v", got, err)
+			t.Errorf("the client read %q, %v; want \"the last words\" and no error", got, err)
 		}
 	})
 }

@@ -137,7 +137,7 @@ func (s *countingStore) ListBackward(ctx context.Context, prefix string) (iter.S
 func firstPage(t testing.TB, s changelog.Store) {
 	page, err := changelog.List(t.Context(), s, &iapmeshv1.ListConfigChangesRequest{})
 	if len(page.GetChanges()) != 20 || page.NextBefore == nil {
-		t.Errorf("the first page is %v, %v", page, err)
+		t.Errorf("List = %v, %v; want 20 changes and a cursor for the next page", page, err)
 	}
 }
 
@@ -184,12 +184,13 @@ func TestFirstPageCostsTheSameWith100And10000Changes(t *testing.T) {
 		if changes == 100 {
 			with100 = allocated
 		} else if allocated > with100*11/10 {
-			t.Errorf("%s: %d bytes with %d changes, but %d bytes with 100", name, allocated, changes, with100)
+			t.Errorf("%s: the first page allocates %d bytes with %d changes, want at most 10%% more than the %d bytes with 100 changes",
+				name, allocated, changes, with100)
 		}
 
 		largest, err := changelog.List(t.Context(), s, &iapmeshv1.ListConfigChangesRequest{PageSize: 1 << 20})
 		if got, want := len(largest.GetChanges()), min(changes+1, 200); got != want {
-			t.Errorf("%s: the largest page has %d changes, want %d: %v", name, got, want, err)
+			t.Errorf("%s: the largest page has %d changes, want %d (error %v)", name, got, want, err)
 		}
 	})
 }

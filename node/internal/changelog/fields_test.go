@@ -62,7 +62,7 @@ func TestRestoredFields(t *testing.T) {
 			paths = append(paths, v.path)
 		}
 		if got := strings.Join(slices.Compact(paths), " "); got != tc.want {
-			t.Errorf("%s: got %q, want %q", name, got, tc.want)
+			t.Errorf("%s: restored fields = %q, want %q", name, got, tc.want)
 		}
 	}
 }

@@ -33,7 +33,7 @@ func TestOnlyTrustedNodesMayAsk(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	if !clientaddr.Verify(clientaddr.Token("px", keyOf("a"), now), nodes(), now) {
-		t.Error("a valid token is refused")
+		t.Error("Verify rejected a valid token")
 	}
 
 	for name, token := range map[string]string{
@@ -46,7 +46,7 @@ func TestOnlyTrustedNodesMayAsk(t *testing.T) {
 		"revoked node": clientaddr.Token("revoked", keyOf("a"), now),
 	} {
 		if clientaddr.Verify(token, nodes(), now) {
-			t.Errorf("%s: accepted", name)
+			t.Errorf("%s: Verify accepted the token, want it rejected", name)
 		}
 	}
 }
@@ -57,7 +57,7 @@ func FuzzVerify(f *testing.F) {
 	f.Add("px.-9223372036854775808.")
 	f.Fuzz(func(t *testing.T, token string) {
 		if clientaddr.Verify(token, known, now) {
-			t.Errorf("accepted without the key: %q", token)
+			t.Errorf("Verify accepted token %q, which is not signed with the node's key", token)
 		}
 	})
 }
@@ -73,13 +73,13 @@ func TestForwarders(t *testing.T) {
 	}
 
 	if got := seen.List(nil, now); !slices.Equal(got, []netip.Addr{balancer}) {
-		t.Errorf("got %v, want only %v", got, balancer)
+		t.Errorf("forwarders = %v, want only %v", got, balancer)
 	}
 	if got := seen.List([]netip.Prefix{netip.MustParsePrefix("10.1.0.0/24")}, now); len(got) > 0 {
-		t.Errorf("once it is trusted: %v", got)
+		t.Errorf("forwarders after trusting the load balancer = %v, want none", got)
 	}
 	if got := seen.List(nil, now.Add(time.Hour)); len(got) > 0 {
-		t.Errorf("an hour later: %v", got)
+		t.Errorf("forwarders an hour later = %v, want none", got)
 	}
 }
 
@@ -88,7 +88,7 @@ func TestNoteDoesNotAllocate(t *testing.T) {
 	var seen clientaddr.Forwarders
 	now, balancer := time.Now(), netip.MustParseAddr("10.1.0.9")
 	if n := testing.AllocsPerRun(100, func() { seen.Note(balancer, now) }); n > 0 {
-		t.Errorf("%v allocations", n)
+		t.Errorf("Note made %v allocations, want 0", n)
 	}
 }
 
@@ -98,7 +98,7 @@ func TestRuleWarnings(t *testing.T) {
 	for ips, want := range map[string]int{"10.1.0.0/16": 1, "10.1.0.9": 1, "10.2.0.0/16": 0, "0.0.0.0/0": 0} {
 		routes := []*resource.Route{{Name: "wiki", Allow: []policy.Item{{IPs: []string{ips}}}}}
 		if got := clientaddr.RuleWarnings(routes, forwarders); len(got) != want {
-			t.Errorf("%s: got %v", ips, got)
+			t.Errorf("rule with ips %s: warnings = %v, want %d", ips, got, want)
 		}
 	}
 }

@@ -32,7 +32,8 @@ func checkForms(t *testing.T, rules map[string]string) {
 			granted, _, err := configedit.Grant(config, config.Route("wiki"), input, nil)
 			must.Do(t, err)
 			if rulesOf(added) != want || rulesOf(granted) != want {
-				t.Errorf("added %s, granted %s, want %s", rulesOf(added), rulesOf(granted), want)
+				t.Errorf("NewRoute gives the rules %s and Grant gives %s, want %s from both",
+					rulesOf(added), rulesOf(granted), want)
 			}
 
 			again, _, err := configedit.Grant(config, granted, input, nil)
@@ -40,7 +41,8 @@ func checkForms(t *testing.T, rules map[string]string) {
 			removed, _, err := configedit.Revoke(config, granted, input)
 			must.Do(t, err)
 			if rulesOf(again) != want || len(removed.Allow) > 0 {
-				t.Errorf("after a second grant %s, after removal %s", rulesOf(again), rulesOf(removed))
+				t.Errorf("rules after a second grant = %s, want them unchanged; rules after the removal = %s, want none",
+					rulesOf(again), rulesOf(removed))
 			}
 		})
 	}
@@ -107,7 +109,8 @@ func TestNewRouteCompletesTheUpstream(t *testing.T) {
 
 		r, err := configedit.NewRoute(config, a)
 		if (err != nil) != (tc.want == "") || err == nil && r.Upstreams[0].URL != tc.want {
-			t.Errorf("%s %s: got %+v, %v", tc.kind, tc.address, r, err)
+			t.Errorf("NewRoute(%s, %s) = %+v, %v; want upstream %q, or an error if that is empty",
+				tc.kind, tc.address, r, err, tc.want)
 		}
 	}
 }

@@ -68,14 +68,14 @@ func TestGrantNeverBypassesARequirement(t *testing.T) {
 	want := policy.Item{Groups: []string{"dev/new"}, MFA: policy.Duration(15 * time.Minute), ACR: []string{"phrh"},
 		Devices: []string{"laptops"}}
 	if err != nil || !reflect.DeepEqual(r.Allow[3], want) {
-		t.Fatalf("got %+v, %v", r, err)
+		t.Fatalf("Grant = %+v, %v; want a new rule with the strictest requirements of the existing rules", r, err)
 	}
 
 	if again, _, _ := configedit.Grant(config, r, "dev/new", nil); !reflect.DeepEqual(again, r) {
-		t.Errorf("a second grant changes the rules: %+v", again.Allow)
+		t.Errorf("rules after a second grant = %+v, want them unchanged", again.Allow)
 	}
 	if _, _, err := configedit.Grant(config, config.Route("ssh"), "dev/new", nil); err == nil {
-		t.Error("a grant without accounts includes root")
+		t.Error("Grant on the SSH route without accounts succeeded, want an error because it would include root")
 	}
 
 	for name, config := range map[string]*resource.Configuration{
@@ -83,7 +83,7 @@ func TestGrantNeverBypassesARequirement(t *testing.T) {
 		"a Cedar permit":    compile(t, "[]", permit("extra", " when { context.session has mfaAge }")),
 	} {
 		if _, _, err := configedit.Grant(config, config.Route("wiki"), "dev/new", nil); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("Grant with %s: got error %v, want Invalid", name, err)
 		}
 	}
 }
@@ -98,11 +98,11 @@ func TestRevokeDropsEmptyRulesAndReportsRemainingAccess(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := string(must.Get(json.Marshal(r.Allow))); got != `[{"groups":["dev/b"]},{"authenticated":true}]` {
-		t.Errorf("rules: %s", got)
+		t.Errorf("rules after Revoke = %s, want only dev/b and authenticated", got)
 	}
 	for _, want := range []string{"still allowed by allow rule 2", "does not change: extra.", "rule: dev/b."} {
 		if !strings.Contains(strings.Join(notes, " "), want) {
-			t.Errorf("%q lacks %q", notes, want)
+			t.Errorf("notes = %q, want them to contain %q", notes, want)
 		}
 	}
 }
@@ -116,11 +116,12 @@ func TestRequirementOverridesBroaderRules(t *testing.T) {
 		policies, notes, err := configedit.Require(before, before.Route("wiki"),
 			configedit.Requirement{Path: path, MFA: "15m", Device: "laptops"})
 		if err != nil || (len(notes) == 1) != (path == "") {
-			t.Fatalf("%q: %v; notes about the route api: %q", path, err, notes)
+			t.Fatalf("Require for path %q: error %v, notes %q; want no error, and a note about the route api only for the empty path",
+				path, err, notes)
 		}
 		after := compile(t, open, policies...)
 		if refs := configedit.Requirements(after, "wiki"); len(refs) != 2 {
-			t.Errorf("%q: recognized %v", path, refs)
+			t.Errorf("path %q: Requirements = %v, want two policies", path, refs)
 		}
 
 		laptop := &identity.Device{Authority: "laptops", ID: "1", Until: now.Add(time.Hour)}
@@ -140,7 +141,7 @@ func TestRequirementOverridesBroaderRules(t *testing.T) {
 				Path: tc.path, SourceIP: netip.IPv6Loopback(), Region: "eu", Now: now, Principal: identity.Identity{
 					Subject: "dev/ana", AuthTime: now.Add(-tc.age), AMR: []string{tc.amr}, Device: tc.device}})
 			if d.Allow != tc.want {
-				t.Errorf("required at %q, %+v: %+v", path, tc, d)
+				t.Errorf("requirement on path %q, request %+v: decision = %+v, want Allow = %v", path, tc, d, tc.want)
 			}
 		}
 	}
@@ -156,7 +157,7 @@ func TestRequireRefusesIneffectivePathsAndForeignPolicies(t *testing.T) {
 	} {
 		_, _, err := configedit.Require(config, config.Route(tc.route), configedit.Requirement{Path: tc.path, MFA: "1h"})
 		if err == nil || !strings.Contains(err.Error(), tc.want) {
-			t.Errorf("%+v: %v", tc, err)
+			t.Errorf("Require for %+v: got error %v, want one that contains %q", tc, err, tc.want)
 		}
 	}
 }
@@ -170,7 +171,7 @@ func TestRevokeNamesOtherRoutesOnTheHost(t *testing.T) {
 
 	_, notes, err := configedit.Revoke(config, config.Route("wiki"), "dev/a")
 	if err != nil || len(notes) != 1 || !strings.HasSuffix(notes[0], "does not change: files (/files).") {
-		t.Errorf("got %q, %v", notes, err)
+		t.Errorf("Revoke returned notes %q and error %v, want one note that names the route files", notes, err)
 	}
 }
 
@@ -185,7 +186,7 @@ func TestNewRouteDefaultsThePort(t *testing.T) {
 			Host: "db.example.com", Upstream: address, Region: "eu", Provider: "dev", Group: "dev/a",
 			Accounts: []string{"reader"}, Secret: "db"})
 		if err != nil || r.Upstreams[0].URL != want {
-			t.Errorf("%s: got %+v, %v", address, r, err)
+			t.Errorf("NewRoute with address %s = %+v, %v; want upstream %v", address, r, err, want)
 		}
 	}
 }

@@ -28,25 +28,26 @@ func TestFormsAcceptPeople(t *testing.T) {
 		must.Do(t, err)
 		got := string(must.Get(json.Marshal(append(added.Allow, granted.Allow[2]))))
 		if got != "["+want+"},"+want+`,"acr":["phr"]}]` {
-			t.Errorf("%s: rules %s", name, got)
+			t.Errorf("%s: added and granted rules = %s, want both to start with %v", name, got, want)
 		}
 
 		removed, _, err := configedit.Revoke(config, granted, configedit.Grantees(granted)[2].String())
 		if err != nil || !reflect.DeepEqual(removed, wiki) {
-			t.Errorf("%s: after removal %+v, %v", name, removed, err)
+			t.Errorf("%s: Revoke = %+v, %v; want the original route", name, removed, err)
 		}
 	}
 
 	removed, notes, err := configedit.Revoke(config, wiki, "bob@EXAMPLE.com")
 	if err != nil || len(removed.Allow) != 1 || !strings.Contains(strings.Join(notes, " "), "rule: dev/a.") {
-		t.Errorf("removal in another letter case: %+v, %q, %v", removed, notes, err)
+		t.Errorf("Revoke with the address in different case = %+v, %q, %v; want the rule removed and a note about dev/a",
+			removed, notes, err)
 	}
 
 	for _, name := range []string{"a*@example.com", "*.example.com", "a@b.com c@d.com", "user:other/1", "user:",
 		"other/a", "other/team@example.com", "email:dev/ana@example.com", "dev/a, dev/b", "anyone",
 		"ana@example,com.au"} {
 		if _, _, err := configedit.Grant(config, wiki, name, nil); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("Grant(%s): got error %v, want Invalid", name, err)
 		}
 	}
 }
@@ -66,21 +67,21 @@ func TestEveryoneIsRefusedIfAnyProviderIsOpen(t *testing.T) {
 
 	for _, err := range []error{addErr, grantErr} {
 		if err == nil || !strings.Contains(err.Error(), "anyone can create an account with the identity provider hub") {
-			t.Errorf("got %v", err)
+			t.Errorf("allowing everyone: got error %v, want one that says anyone can create an account", err)
 		}
 	}
 	if _, _, err := configedit.Grant(config, &both, "eng", nil); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a bare name with two providers: %v", err)
+		t.Errorf("Grant of a group without a provider on a route with two providers: got error %v, want Invalid", err)
 	}
 
 	application.Provider = "unknown"
 	if _, err := configedit.NewRoute(config, application); !fault.Is(err, fault.Invalid) {
-		t.Errorf("an unknown provider: %v", err)
+		t.Errorf("NewRoute with an unknown provider: got error %v, want Invalid", err)
 	}
 
 	both.Allow = compile(t, "[{authenticated: true}]").Route("wiki").Allow
 	if _, _, err := configedit.Revoke(config, &both, "everyone"); err != nil {
-		t.Errorf("an existing rule cannot be removed: %v", err)
+		t.Errorf("Revoke of an existing rule for everyone failed: %v", err)
 	}
 }
 
@@ -99,13 +100,13 @@ func TestEveryListedGranteeCanBeRemoved(t *testing.T) {
 		r, _, err = configedit.Revoke(config, r, g.String())
 		must.Do(t, err)
 		if len(configedit.Grantees(r)) != before-1 {
-			t.Errorf("after the removal of %s: %s", g, rulesOf(r))
+			t.Errorf("rules after removing %s = %s, want exactly one grantee fewer", g, rulesOf(r))
 		}
 	}
 
 	want := []string{"everyone", "example.com", "@corp", "dev/everyone", "dev/a, dev/b", "a/b@example.com", "user:dev/1"}
 	if !reflect.DeepEqual(listed, want) || len(r.Allow) > 0 {
-		t.Errorf("listed %q, and left %s", listed, rulesOf(r))
+		t.Errorf("listed grantees = %q, remaining rules = %s; want %q and no rules", listed, rulesOf(r), want)
 	}
 }
 
@@ -131,7 +132,8 @@ func TestRevokeNeverWidensARuleOrOverstatesItsEffect(t *testing.T) {
 		r, notes, err := configedit.Revoke(config, config.Route("wiki"), tc.remove)
 		if (err != nil) != (tc.rules == "") || err == nil && rulesOf(r) != tc.rules ||
 			!strings.Contains(strings.Join(notes, " "), tc.note) {
-			t.Errorf("%s from %s: got %+v, %q, %v", tc.remove, tc.allow, r, notes, err)
+			t.Errorf("removing %s from %s = %+v, notes %q, error %v; want rules %q and note %q",
+				tc.remove, tc.allow, r, notes, err, tc.rules, tc.note)
 		}
 	}
 }
@@ -148,7 +150,8 @@ func TestBroadGrantsInheritRequirementsAndAreExplained(t *testing.T) {
 		r, notes, err := configedit.Grant(config, config.Route("wiki"), input, nil)
 		must.Do(t, err)
 		if strings.Count(rulesOf(r), `"acr":["phr"]`) != len(r.Allow) || !strings.Contains(strings.Join(notes, " "), want) {
-			t.Errorf("%s: got %s, %q", input, rulesOf(r), notes)
+			t.Errorf("Grant(%s): rules = %s, notes = %q; want acr on every rule and a note with %q",
+				input, rulesOf(r), notes, want)
 		}
 	}
 }

@@ -98,7 +98,7 @@ func TestEditsPreserveEveryOtherField(t *testing.T) {
 		revoked, _, revokeErr := configedit.Revoke(config, r, "dev/old")
 		_, _, requireErr := configedit.Require(config, r, configedit.Requirement{MFA: "1h"})
 		if err := errors.Join(grantErr, revokeErr, requireErr); err != nil {
-			t.Fatalf("seed %d: %v", seed, err)
+			t.Fatalf("seed %d: editing the route failed: %v", seed, err)
 		}
 
 		wantGranted, wantRevoked := randomRoute(t, seed), randomRoute(t, seed)
@@ -111,12 +111,13 @@ func TestEditsPreserveEveryOtherField(t *testing.T) {
 			r: randomRoute(t, seed), granted: wantGranted, revoked: wantRevoked,
 		} {
 			if !reflect.DeepEqual(got, want) {
-				t.Fatalf("seed %d:\n got %+v\nwant %+v", seed, got, want)
+				t.Fatalf("seed %d: route after the edit:\n got %+v\nwant %+v", seed, got, want)
 			}
 
 			text, err := configedit.YAML(got)
 			if hasKey := seed%2 == 1; hasKey != (err != nil) || hasKey && text != nil {
-				t.Fatalf("seed %d: exactly the routes with a private key must be refused: %v", seed, err)
+				t.Fatalf("seed %d: YAML returned error %v, want an error and no text exactly if the route has a private key",
+					seed, err)
 			}
 			if err == nil {
 				checkRoundTrip(t, text, want, new(resource.Route))
@@ -147,11 +148,11 @@ func checkRoundTrip(t *testing.T, text []byte, want, got resource.Spec) {
 			err = d.Decode(got)
 		}
 		if err != nil {
-			t.Fatalf("%T: %v", want, err)
+			t.Fatalf("cannot decode the YAML of %T: %v", want, err)
 		}
 	}
 
 	if a, b := must.Get(json.Marshal(got)), must.Get(json.Marshal(want)); !bytes.Equal(a, b) {
-		t.Fatalf("the YAML differs:\n got %s\nwant %s", a, b)
+		t.Fatalf("the resource changed in the YAML round trip:\n got %s\nwant %s", a, b)
 	}
 }

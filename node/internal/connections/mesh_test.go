@@ -132,17 +132,17 @@ func TestARelayedConnectionIsListedOnce(t *testing.T) {
 	w := newTestMesh(t, "near", "far", "stolen")
 	w.relay()
 	if resp := w.list(); !resp.Complete || len(resp.Connections) != 1 || resp.Connections[0].Node != "far" {
-		t.Errorf("%v", resp)
+		t.Errorf("ListConnections = %v, want a complete list with one connection, on far", resp)
 	}
 
 	w.proxies["stolen"].has = []*v1.Connection{{Id: id, FromNodeId: "far", AtServer: true}}
 	if resp := w.list(); !slices.ContainsFunc(resp.Connections, func(c *v1.Connection) bool { return c.Node == "far" }) {
-		t.Errorf("a proxy hides the connection of another: %v", resp)
+		t.Errorf("ListConnections = %v, want far's connection listed even though another proxy claims to serve it", resp)
 	}
 
 	w.proxies["far"].has, w.proxies["stolen"].has = nil, nil
 	if resp := w.list(); len(resp.Connections) != 1 || resp.Connections[0].Node != "near" {
-		t.Errorf("without the second proxy: %v", resp)
+		t.Errorf("ListConnections with only the relay = %v, want one connection, on near", resp)
 	}
 }
 
@@ -160,7 +160,8 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 			w.mu.Lock()
 			defer w.mu.Unlock()
 			if w.dials != 256+2 {
-				t.Errorf("%d proxies were asked at once", w.dials)
+				t.Errorf("%d proxies were dialed in the first second, want 258: 256 concurrent calls plus the two that responded",
+					w.dials)
 			}
 		})
 
@@ -172,7 +173,8 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 		if resp.Complete || len(resp.Connections) != 1 || time.Since(began) != 8*time.Second ||
 			reasons["it runs an older release: upgrade it"] != 1 || reasons["it did not respond in time"] != 3*256 ||
 			reasons["timed out before it was queried"] != 1000-3*256 {
-			t.Errorf("after %s: %v, complete: %t, %v", time.Since(began), resp.Connections, resp.Complete, reasons)
+			t.Errorf("after %s: connections = %v, complete = %t, unanswered by reason = %v; want 8s, one connection, incomplete, and 1 old, 768 timed out and 232 not queried",
+				time.Since(began), resp.Connections, resp.Complete, reasons)
 		}
 	})
 }
@@ -193,19 +195,22 @@ func answersAreLimitedText(t *testing.T) {
 	c := resp.Connections[0]
 	if _, err := protojson.Marshal(resp); err != nil || c.Id != "\uFFFD[2J" || len(c.Email) > 320 ||
 		c.Server != "a\uFFFDb\uFFFD" || c.Node+c.NodeId+c.Region != "aaeu" {
-		t.Errorf("%v: %v", c, err)
+		t.Errorf("connection = %v, marshal error = %v; want control characters replaced, the email truncated, and the node and region of the responding proxy",
+			c, err)
 	}
 
 	w.proxies["a"].has = slices.Repeat([]*v1.Connection{{}}, 1001)
 	if resp = w.list(); resp.Complete || !resp.Truncated || len(resp.Connections) != 1000 {
-		t.Errorf("of one proxy: %d, complete: %t", len(resp.Connections), resp.Complete)
+		t.Errorf("1001 connections on one proxy: %d listed, complete = %t; want 1000 and incomplete",
+			len(resp.Connections), resp.Complete)
 	}
 
 	for _, p := range w.proxies {
 		p.has = slices.Repeat([]*v1.Connection{{}}, 1000)
 	}
 	if resp = w.list(); resp.Complete || !resp.Truncated || len(resp.Connections) != 10_000 {
-		t.Errorf("of all: %d, complete: %t", len(resp.Connections), resp.Complete)
+		t.Errorf("11,000 connections in total: %d listed, complete = %t; want 10000 and incomplete",
+			len(resp.Connections), resp.Complete)
 	}
 }
 
@@ -252,7 +257,7 @@ func TestEndConnection(t *testing.T) {
 					&v1.EndConnectionRequest{Id: tc.id, Reason: tc.reason})
 				got := fmt.Sprint(resp.GetConfirmedBy(), len(resp.GetUnanswered()), err)
 				if !strings.Contains(got, tc.want) || !slices.Equal(w.steps, tc.steps) || fault.Is(err, fault.Unavailable) {
-					t.Errorf("%s, after %q", got, w.steps)
+					t.Errorf("EndConnection = %s after steps %q, want %q after steps %q", got, w.steps, tc.want, tc.steps)
 				}
 			})
 		})
@@ -268,7 +273,7 @@ func TestOnlyControlNodesAskAProxy(t *testing.T) {
 		_, ended := n.EndNodeConnection(t.Context(), &v1.EndNodeConnectionRequest{Id: id, Reason: "why"})
 		for _, err := range []error{listed, ended} {
 			if caller == "ctl" && err != nil || caller != "ctl" && !fault.Is(err, fault.Denied) {
-				t.Errorf("%s: %v", caller, err)
+				t.Errorf("caller %s: got error %v, want success only for ctl and Denied otherwise", caller, err)
 			}
 		}
 	}
@@ -289,7 +294,7 @@ func TestEndSaysIfAStatementMayRun(t *testing.T) {
 
 			resp, err := w.mesh.EndConnection(t.Context(), &v1.EndConnectionRequest{Id: id, Reason: "why"})
 			if err != nil || resp.StatementMayRun != tc.mayRun {
-				t.Errorf("%+v: %v, %v", tc, resp, err)
+				t.Errorf("case %+v: EndConnection = %v, %v; want StatementMayRun = %v", tc, resp, err, tc.mayRun)
 			}
 		})
 	}

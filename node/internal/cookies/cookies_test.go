@@ -17,7 +17,7 @@ func next(t *testing.T, w *httptest.ResponseRecorder, path string) *http.Request
 	for _, line := range w.Header()["Set-Cookie"] {
 		c, err := http.ParseSetCookie(line)
 		if err != nil || len(line) > 4096 {
-			t.Fatalf("a cookie of %d bytes: %v", len(line), err)
+			t.Fatalf("Set-Cookie line of %d bytes (parse error %v), want a valid cookie of at most 4096 bytes", len(line), err)
 		}
 		r.AddCookie(c)
 	}
@@ -30,7 +30,7 @@ func TestLongValues(t *testing.T) {
 	for size, fits := range map[int]bool{1: true, 3799: true, 3800: true, 7600: true, 11399: true, 11400: false} {
 		w, value := httptest.NewRecorder(), strings.Repeat("2", size)
 		if c.Write(w, value, time.Hour) != fits || (c.Read(next(t, w, "/")) == value) != fits {
-			t.Errorf("%d bytes: want fits = %v", size, fits)
+			t.Errorf("value of %d bytes: Write's result or the round trip is wrong, want both to report fits = %v", size, fits)
 		}
 	}
 }
@@ -46,12 +46,12 @@ func FuzzKeptAddress(f *testing.F) {
 		w := httptest.NewRecorder()
 		r := next(t, w, cookies.KeepAddress(w, "/return/", address))
 		if got := cookies.KeptAddress(r); got != address {
-			t.Errorf("%d bytes came back as %d", len(address), len(got))
+			t.Errorf("an address of %d bytes came back as a different one of %d bytes", len(address), len(got))
 		}
 
 		r.Header.Set("Cookie", r.Cookies()[0].Name+"="+planted)
 		if got := cookies.KeptAddress(r); got != "" && got != address {
-			t.Errorf("a planted cookie leads to %q", got)
+			t.Errorf("KeptAddress with a planted cookie = %q, want the original address or none", got)
 		}
 	})
 }

@@ -91,7 +91,7 @@ func TestFindings(t *testing.T) {
 
 			var objects []string
 			for _, f := range change.Findings() {
-				t.Log(f.Text)
+				t.Logf("finding: %s", f.Text)
 				objects = append(objects, f.Objects...)
 			}
 			if want := diag.Route.Refs(strings.Fields(tc.want)...); fmt.Sprint(objects) != fmt.Sprint(want) {
@@ -108,14 +108,14 @@ func TestOnlyOtherApplicationsCanSetAnAssertionHeader(t *testing.T) {
 		shop(own+signed) + route("api", own+static), shop(own+unsigned) + route("api", shared+static),
 	} {
 		if _, err := compile(routes); err == nil {
-			t.Errorf("accepted:\n%s", routes)
+			t.Errorf("Compile accepted these routes, want an error:\n%s", routes)
 		}
 	}
 
 	if len(crossroute.Features(must.Get(compile(shop(own+signed)+route("api", shared+static))))) == 0 {
-		t.Error("a configuration that older nodes reject needs no feature")
+		t.Error("Features is empty for a configuration that older nodes reject, want a required feature")
 	}
 	if got := crossroute.Features(must.Get(compile(shop(own + signed)))); len(got) > 0 {
-		t.Errorf("a configuration that older nodes accept needs %v", got)
+		t.Errorf("Features = %v for a configuration that older nodes accept, want none", got)
 	}
 }

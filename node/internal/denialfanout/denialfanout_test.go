@@ -60,15 +60,17 @@ func TestDeadRegionDoesNotStarveOthers(t *testing.T) {
 		unconfirmed := len(large) - int(callsToLarge.Load())
 		if !slices.Equal(own.ReachedRegions, []string{"home", "large", "sites"}) ||
 			len(own.Unreached) != len(dead)+unconfirmed {
-			t.Fatalf("reached %v, and missed %d nodes", own.ReachedRegions, len(own.Unreached))
+			t.Fatalf("reached regions = %v, unreached nodes = %d; want home, large and sites, and only dead or unconfirmed nodes unreached",
+				own.ReachedRegions, len(own.Unreached))
 		}
 		if slices.ContainsFunc(own.Unreached[:len(dead)], func(n *iapmeshv1.UnreachedNode) bool {
 			return n.Region != "dead"
 		}) {
-			t.Error("a node that gossip reaches is listed before a dead one")
+			t.Error("a node that gossip reaches is listed before a dead node, want the dead nodes first")
 		}
 		if took := time.Since(began); took > 2500*time.Millisecond || callsToLarge.Load() > 256 {
-			t.Errorf("took %s, with %d calls to a region that gossips", took, callsToLarge.Load())
+			t.Errorf("Forward took %s and made %d calls to the large region, want at most 2.5s and 256 calls",
+				took, callsToLarge.Load())
 		}
 	})
 }
@@ -125,6 +127,7 @@ func TestGossipIsNoConfirmation(t *testing.T) {
 
 	if len(own.Unreached) != 1 || own.Unreached[0].Name != "eu-7" || slices.Contains(own.PassedOn, "eu-7") ||
 		!slices.Contains(own.PassedOn, "eu-8") || calls.Load() != 999 {
-		t.Errorf("unreached after %d calls: %v", calls.Load(), own.Unreached)
+		t.Errorf("after %d calls, unreached nodes = %v; want 999 calls and only eu-7 unreached",
+			calls.Load(), own.Unreached)
 	}
 }

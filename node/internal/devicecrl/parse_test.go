@@ -108,21 +108,21 @@ func TestParse(t *testing.T) {
 			got, err := devicecrl.Parse(tc.data, slices.Concat(others, cas), time.Now())
 			if tc.refusal != "" {
 				if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.refusal) {
-					t.Fatalf("%v, want a refusal with %q", err, tc.refusal)
+					t.Fatalf("Parse: got error %v, want Invalid with %q", err, tc.refusal)
 				}
 				return
 			}
 			if err != nil || got.Record.Ca != cas[0].Fingerprint {
-				t.Fatalf("%v, %v, want a list of %s", got, err, cas[0].Fingerprint)
+				t.Fatalf("Parse = %v, %v; want a CRL of CA %s", got, err, cas[0].Fingerprint)
 			}
 			if diff := cmp.Diff([][]byte{{1, 2}, {0xff}}, got.Record.Serials); diff != "" {
-				t.Error(diff)
+				t.Errorf("serial numbers (-want +got):\n%s", diff)
 			}
 		})
 	}
 
 	if _, err := devicecrl.Parse(signed(t, namesake, nil), cas, time.Now()); err == nil {
-		t.Error("the list of another authority's CA is accepted")
+		t.Error("Parse accepted a CRL from another authority's CA with the same name")
 	}
 }
 
@@ -133,7 +133,7 @@ func FuzzParse(f *testing.F) {
 	f.Fuzz(func(t *testing.T, data []byte) {
 		l, err := devicecrl.Parse(data, cas, time.Now())
 		if err == nil && len(l.Record.Serials) != 2 {
-			t.Errorf("a list that the CA has not signed is accepted: %v", l.Record)
+			t.Errorf("Parse accepted a CRL that the CA did not sign: %v", l.Record)
 		}
 	})
 }
@@ -150,7 +150,7 @@ func FuzzExtensions(f *testing.F) {
 				l.ExtraExtensions = []pkix.Extension{{Id: asn1.ObjectIdentifier{2, 5, 29, id}, Value: value}}
 			}), cas, time.Now())
 			if err == nil && (id == freshest && len(l.DeltaURLs) == 0 || id == delta && l.BaseNumber == nil) {
-				t.Errorf("a list with extension %d passes as complete", id)
+				t.Errorf("a CRL with extension %d is parsed as a complete CRL, want its delta information or an error", id)
 			}
 		}
 	})

@@ -28,6 +28,6 @@ func TestAffectedRoutesIncludeThoseWithAForbid(t *testing.T) {
 
 	view := &state.View{Config: must.Get(resource.Compile(docs, nil))}
 	if got := routesRequiring(view, "laptops"); !slices.Equal(got, []string{"docs"}) {
-		t.Errorf("affected routes: %q", got)
+		t.Errorf("routes that require the device authority = %q, want [docs]", got)
 	}
 }

@@ -81,7 +81,7 @@ func FuzzDecoderMatchesNewEntry(f *testing.F) {
 			const futureField = "\xa2\x06\x01x"
 			plain := append(must.Get(proto.Marshal(in)), futureField...)
 			if _, err := decoder.Decode(kind, "id", plain[:len(plain)-1]); err == nil {
-				t.Error("decoded a truncated record")
+				t.Error("Decode accepted a truncated record, want an error")
 			}
 
 			// The entry must stay valid after its input is cleared and the decoder's buffers are reused.
@@ -109,7 +109,7 @@ func FuzzEnvelopeMatchesStoredSignIn(f *testing.F) {
 		got := must.Get(directory.DecodeEnvelope(must.Get(proto.Marshal(want))))
 		if string(got.NodeID) != want.NodeId || !bytes.Equal(got.Sealed, want.Sealed) ||
 			!got.EndsAt.Equal(want.EndsAt.AsTime()) {
-			t.Errorf("got %v, want %v", got, want)
+			t.Errorf("DecodeEnvelope = %v, want %v", got, want)
 		}
 	})
 }

@@ -119,7 +119,7 @@ func (e *engine) lists(want string) *directory.Snapshot {
 		e.t.Fatal(err)
 	}
 	if got := fmt.Sprintf("%v, %d scans, %d decoded", subjects(s), e.scans, e.decodes); got != want {
-		e.t.Errorf("got %s, want %s", got, want)
+		e.t.Errorf("snapshot = %s, want %s", got, want)
 	}
 	return s
 }
@@ -136,7 +136,7 @@ func TestFollowerReadsOnlyChangedRecords(t *testing.T) {
 		e.set("3", "eve")
 		e.lists("[bob eve], 1 scans, 3 decoded")
 		if got := subjects(first); !slices.Equal(got, []string{"ana", "bob"}) {
-			t.Errorf("an earlier snapshot has changed to %v", got)
+			t.Errorf("an earlier snapshot changed to %v, want it to stay [ana bob]", got)
 		}
 
 		e.stopWatch <- struct{}{}
@@ -158,7 +158,7 @@ func TestLeaderSeesAllWritesWithoutAWatch(t *testing.T) {
 		t.Helper()
 		e.failure = fault.New(fault.Unavailable, "no answer")
 		if _, err := e.Snapshot(t.Context()); err == nil {
-			t.Error("a failed read gave a snapshot")
+			t.Error("Snapshot succeeded although the read failed, want an error")
 		}
 		e.failure = nil
 	}
@@ -181,7 +181,7 @@ func TestInterruptedScanKeepsItsWorkAndSeesLaterChanges(t *testing.T) {
 	e := newEngine(t)
 	e.values = map[string]string{"1": "ana", "2": "bob", "4": "eve", "5": "joe", "6": "unavailable"}
 	if _, err := e.Snapshot(t.Context()); err == nil {
-		t.Fatal("an interrupted scan gave a snapshot")
+		t.Fatal("Snapshot succeeded although the scan was interrupted, want an error")
 	}
 
 	e.values = map[string]string{"2": "bob", "3": "kim", "4": "lee"}
@@ -198,7 +198,7 @@ func TestEntryKeepsEveryFieldOfAUser(t *testing.T) {
 	fields := who.ProtoReflect().Descriptor().Fields()
 	for i := range fields.Len() {
 		if !who.ProtoReflect().Has(fields.Get(i)) {
-			t.Errorf("add %s to Entry and to this test", fields.Get(i).Name())
+			t.Errorf("field %s is not set here: add it to Entry and to this test", fields.Get(i).Name())
 		}
 	}
 
@@ -209,7 +209,7 @@ func TestEntryKeepsEveryFieldOfAUser(t *testing.T) {
 		{SessionId: "2", Identity: &iapmeshv1.UserIdentity{Subject: "okta/bob"}},
 	} {
 		if got := directory.NewEntry(directory.User, want.SessionId, want).Into(scratch); !proto.Equal(got, want) {
-			t.Errorf("got %v, want %v", got, want)
+			t.Errorf("sign-in after the round trip = %v, want %v", got, want)
 		}
 	}
 }
@@ -219,7 +219,7 @@ func TestFoldIgnoresLetterCase(t *testing.T) {
 	for r := range rune(0x20000) {
 		key := directory.Fold(string(r))
 		if directory.Fold(string(unicode.SimpleFold(r))) != key || directory.Fold(strings.ToLower(string(r))) != key {
-			t.Errorf("%U has another key than its other case", r)
+			t.Errorf("Fold(%U) differs from Fold of the same letter in another case", r)
 		}
 	}
 }
@@ -231,7 +231,7 @@ func TestDecodeReusesTheWorkOfScans(t *testing.T) {
 		t.Helper()
 		got, err := e.Decode(t.Context(), store.Entry{Key: key, Value: []byte(subject)})
 		if err != nil || got.Subject != subject {
-			t.Fatalf("got %v, %v, want %s", got, err, subject)
+			t.Fatalf("Decode = %v, %v; want subject %s", got, err, subject)
 		}
 	}
 
@@ -258,7 +258,7 @@ func TestSessionEntryKeepsTheNamesThatProvidersUse(t *testing.T) {
 		{SessionId: "2", Revision: &iapmeshv1.Revision{}, Identity: &iapmeshv1.UserIdentity{Subject: "okta/bob"}},
 	} {
 		if got := directory.NewEntry(directory.Session, want.SessionId, want).Into(scratch); !proto.Equal(got, want) {
-			t.Errorf("got %v, want %v", got, want)
+			t.Errorf("sign-in after the round trip = %v, want %v", got, want)
 		}
 	}
 }
@@ -267,10 +267,10 @@ func TestSearchIgnoresLetterCase(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]bool{"": true, "aNA": true, "a öZ": true, "anaö": false, "bob": false} {
 		if got := directory.NewSearch(text).In("Ana", "Öz"); got != want {
-			t.Errorf("%q: got %v", text, got)
+			t.Errorf("search for %q in Ana Öz = %v, want %v", text, got, want)
 		}
 	}
 	if s := directory.NewSearch("aZ"); !s.In("Diaz") || !s.In("AZ") || s.In("A") {
-		t.Error("wrong result for ASCII")
+		t.Error("search for \"aZ\": want a match in \"Diaz\" and \"AZ\", and none in \"A\"")
 	}
 }

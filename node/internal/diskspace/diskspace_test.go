@@ -81,7 +81,7 @@ func TestWhenADiskWillBeFull(t *testing.T) {
 					}
 				}
 				if !strings.Contains(got, tc.want) || (got == "") != (tc.want == "") {
-					t.Errorf("%q, want %q", got, tc.want)
+					t.Errorf("Trouble = %q, want %q", got, tc.want)
 				}
 			})
 		})
@@ -105,7 +105,7 @@ func TestADamagedFileAndAClockThatGoesBackBeginAnew(t *testing.T) {
 		}
 
 		if !strings.Contains(got, "in about 3 days") {
-			t.Errorf("%q", got)
+			t.Errorf("Trouble = %q, want \"in about 3 days\"", got)
 		}
 	})
 }

@@ -57,24 +57,24 @@ func TestWhichWritesAreTrouble(t *testing.T) {
 				time.Sleep(30 * time.Second) // only the watch itself writes during this time
 				err := disk.Trouble()
 				if (err != nil) != (c.trouble != "") || err != nil && !strings.HasSuffix(err.Error(), dir+" is stalled: "+c.trouble) {
-					t.Errorf("trouble: %v, want %q", err, c.trouble)
+					t.Errorf("Trouble = %v, want %q", err, c.trouble)
 				}
 				if err := other.Trouble(); err != nil {
-					t.Errorf("another directory: %v", err)
+					t.Errorf("Trouble of an unaffected directory = %v, want nil", err)
 				}
 
 				close(repaired)
 				time.Sleep(6 * time.Second)
 				if err := disk.Trouble(); err != nil {
-					t.Errorf("after the repair: %v", err)
+					t.Errorf("Trouble after the disk recovered = %v, want nil", err)
 				}
 				if files, _ := os.ReadDir(dir); len(files) > 0 {
-					t.Errorf("the directory has %v", files)
+					t.Errorf("the directory contains %v, want no leftover probe files", files)
 				}
 
 				stop()
 				if logged := strings.Contains(log.String(), `"a disk hangs" dir=`+dir); logged != (err != nil) {
-					t.Errorf("trouble: %v; the log:\n%s", err, &log)
+					t.Errorf("Trouble was %v, want a log line about the hanging disk exactly if it was not nil; log:\n%s", err, &log)
 				}
 			})
 		})
@@ -91,12 +91,12 @@ func TestAnAnnouncedWriteCountsThoughOthersReturn(t *testing.T) {
 		done := disk.Writing()
 		time.Sleep(diskwatch.HangsAfter - time.Millisecond)
 		if err := disk.Trouble(); err != nil {
-			t.Errorf("too early: %v", err)
+			t.Errorf("Trouble before HangsAfter = %v, want nil", err)
 		}
 
 		time.Sleep(2 * time.Second)
 		if disk.Trouble() == nil {
-			t.Error("no trouble")
+			t.Error("Trouble after HangsAfter = nil, want an error")
 		}
 		done()
 	})

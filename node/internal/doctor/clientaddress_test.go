@@ -75,7 +75,7 @@ func TestPlainHTTP(t *testing.T) {
 				if tc.result != "" {
 					has(t, got, tc.result+object)
 				} else if all := strings.Join(got, "\n"); strings.Contains(all, object) {
-					t.Error(all)
+					t.Errorf("want no check of port 80 when HSTS is set, got:\n%s", all)
 				}
 			})
 		})
@@ -108,7 +108,7 @@ func TestConsoleAddressThatRefusesConnections(t *testing.T) {
 
 				got := strings.Join(w.diagnose(), "\n")
 				if strings.Contains(got, "NOT_CHECKED dns the console at console.test") != (name == "refused") {
-					t.Error(got)
+					t.Errorf("want NOT_CHECKED for the console only if its port refuses connections, got:\n%s", got)
 				}
 			})
 		})

@@ -56,7 +56,7 @@ func TestProxiesTryTheDeviceURL(t *testing.T) {
 
 			want := tc.result + " dns device_url https://" + tc.host + " [] " + tc.cause
 			if count(check(), want) > 0 {
-				t.Error("it was tried without a DeviceAuthority")
+				t.Error("the device URL was checked without a DeviceAuthority, want no check")
 			}
 
 			w.view.Config.DeviceCAs = make([]resource.DeviceCA, 1)

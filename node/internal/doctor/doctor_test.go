@@ -51,7 +51,7 @@ func TestOldAndSilentNodesAreNotChecked(t *testing.T) {
 			"NOT_CHECKED clocks node silent [] its checks timed out", "NOT_CHECKED dns region ap",
 			"NOT_CHECKED identity providers region ap", "OK dns host app.test [eu/px]")
 		if n := count(got, "NOT_CHECKED dns region eu") + count(got, "OK nodes node old"); n > 0 {
-			t.Error(strings.Join(got, "\n"))
+			t.Errorf("want the DNS of region eu checked, and no OK result for the old node, got:\n%s", strings.Join(got, "\n"))
 		}
 	})
 }
@@ -156,13 +156,13 @@ func TestAThousandHangingServersEndInTime(t *testing.T) {
 		began := time.Now()
 		got := w.diagnose()
 		if took := time.Since(began); took > 13*time.Second {
-			t.Errorf("it took %s", took)
+			t.Errorf("Diagnose took %s, want at most 13s", took)
 		}
 
 		for _, area := range []string{" upstreams upstream", " dns host app"} {
 			if found, left := count(got, "FINDING"+area), count(got, "NOT_CHECKED"+area); found == 0 || left == 0 ||
 				found+left != 1000 {
-				t.Errorf("%s: %d findings, %d not checked", area, found, left)
+				t.Errorf("%s: %d findings and %d not checked, want some of each and 1000 in total", area, found, left)
 			}
 		}
 	})
@@ -189,7 +189,7 @@ func TestCallersCannotFloodAServer(t *testing.T) {
 				for time.Since(began) < 10*time.Second {
 					if resp, err := w.nodes["px"].CheckNetwork(t.Context(), nil); err != nil ||
 						count(lines(t, resp.Checks), "OK upstreams") != 10 {
-						t.Errorf("%v, %v", resp, err)
+						t.Errorf("CheckNetwork = %v, %v; want 10 OK upstream checks", resp, err)
 						return
 					}
 				}
@@ -198,7 +198,8 @@ func TestCallersCannotFloodAServer(t *testing.T) {
 		callers.Wait()
 
 		if tries.Load() != 6*10 || most.Load() > 0 {
-			t.Errorf("%d tries in 10 s, %d at once", tries.Load(), most.Load())
+			t.Errorf("the upstream got %d requests in 10s, want 60; peak concurrency above the limit of 4 = %d, want 0",
+				tries.Load(), most.Load())
 		}
 	})
 }
@@ -210,7 +211,7 @@ func TestOnlyControlNodesMayAskANode(t *testing.T) {
 	_, own := n.CheckNode(t.Context(), nil)
 	_, network := n.CheckNetwork(t.Context(), nil)
 	if !fault.Is(own, fault.Denied) || !fault.Is(network, fault.Denied) {
-		t.Errorf("%v, %v", own, network)
+		t.Errorf("calls by a proxy: CheckNode error = %v, CheckNetwork error = %v; want Denied for both", own, network)
 	}
 }
 
@@ -229,7 +230,7 @@ func TestAPrivateNodeNeedsNoCertificateAndNoIdentityProvider(t *testing.T) {
 
 		for _, line := range lines(t, append(own.Checks, network.Checks...)) {
 			if !strings.HasPrefix(line, "OK") || strings.Contains(line, "app.test") {
-				t.Error(line)
+				t.Errorf("check %q, want only OK results that do not involve app.test", line)
 			}
 		}
 	})

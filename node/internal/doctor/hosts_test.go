@@ -62,7 +62,7 @@ func TestEachCertificateOfAWildcardHostIsChecked(t *testing.T) {
 		"OK certificates host a.wild.test", "NOT_CHECKED certificates host *.some.test",
 		"OK certificates host a.some.test", "FINDING certificates host b.some.test")
 	if got := hosts.Failing(view, time.Now()); len(got) != 2 || !got[0].Expires || !got[1].Expires {
-		t.Errorf("the warnings: %v", got)
+		t.Errorf("Failing = %v, want two expiry warnings", got)
 	}
 }
 
@@ -105,7 +105,7 @@ func TestARouteThatRedirectsNeedsACertificate(t *testing.T) {
 		got := w.diagnose()
 		has(t, got, "FINDING certificates host old.test")
 		if all := strings.Join(got, "\n"); strings.Contains(all, "ingress") {
-			t.Error(all)
+			t.Errorf("a check treats the redirect route as being behind an ingress:\n%s", all)
 		}
 	})
 }
@@ -117,19 +117,19 @@ func TestAConsoleNeedsNoCertificateForTheNamesOfOtherNodes(t *testing.T) {
 	console, roots := newFiles(t, map[string]int{"eu.console.test": 90})
 	hosts := doctor.Hosts{NodeID: "ctl", Console: console}
 	if got := hosts.Failing(view, time.Now()); len(got) != 1 {
-		t.Errorf("the only control node: %v", got)
+		t.Errorf("Failing on the only control node = %v, want one warning", got)
 	}
 
 	view.Keyring.Nodes["other"].Roles = []keyring.Role{keyring.RoleControl}
 	if got := hosts.Failing(view, time.Now()); len(got) != 0 {
-		t.Errorf("one of two: %v", got)
+		t.Errorf("Failing on one of two control nodes = %v, want no warning", got)
 	}
 	has(t, lines(t, hosts.Check(view, time.Now(), roots)), "OK certificates host eu.console.test",
 		"NOT_CHECKED certificates host us.console.test")
 
 	hosts.Console = files{}
 	if got := hosts.Failing(view, time.Now()); len(got) != 1 {
-		t.Errorf("without any certificate: %v", got)
+		t.Errorf("Failing without any certificate = %v, want one warning", got)
 	}
 }
 
@@ -158,11 +158,11 @@ func TestACertificateOfManyHostsIsReadOnce(t *testing.T) {
 
 	allocations := testing.AllocsPerRun(1, func() {
 		if got := hosts.Failing(view, now); len(got) != 1 || got[0].Host != names[0] {
-			t.Errorf("the warnings: %v", got)
+			t.Errorf("Failing = %v, want only the uncovered host h0.test", got)
 		}
 	})
 	if allocations > 20*200 {
-		t.Errorf("%.0f allocations for 200 hosts", allocations)
+		t.Errorf("Failing made %.0f allocations for 200 hosts, want at most 4000", allocations)
 	}
 }
 
@@ -189,7 +189,7 @@ func TestProxiesWithConsoleCertificateAreNamed(t *testing.T) {
 		got := slices.DeleteFunc(w.diagnose(), func(line string) bool { return !strings.Contains(line, "certificates node") })
 		has(t, got, "NOT_CHECKED certificates node file", "NOT_CHECKED certificates node acme")
 		if len(got) != 2 {
-			t.Errorf("want only two nodes: %q", got)
+			t.Errorf("certificate checks = %q, want only those for the nodes file and acme", got)
 		}
 	})
 }

@@ -30,13 +30,13 @@ func TestControlNodesTryTheIssuersOfKeys(t *testing.T) {
 		for _, c := range resp.Checks {
 			if _, key, found := strings.Cut(c.Object, " of key "); found {
 				if want[key] != c.Result {
-					t.Errorf("%s: %v", node, c)
+					t.Errorf("node %s returned the unexpected issuer check %v", node, c)
 				}
 				delete(want, key)
 			}
 		}
 		if len(want) > 0 {
-			t.Errorf("%s has not tried %v", node, want)
+			t.Errorf("node %s did not check the issuers of these keys: %v", node, want)
 		}
 	}
 }

@@ -93,7 +93,7 @@ func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 		resp, err := next(ctx, req)
 		for _, c := range resp.(interface{ GetChecks() []*iapmeshv1.Check }).GetChecks() {
 			if c.Code == "" { // check this here, because the control node would fill in a missing code
-				w.t.Errorf("no code: %v", c)
+				w.t.Errorf("check has no code: %v", c)
 			}
 			if n.ID == w.older {
 				c.Code, c.Objects = "", nil
@@ -125,7 +125,7 @@ func (w *testMesh) diagnose() []string {
 	w.t.Helper()
 	resp, err := w.mesh.Diagnose(w.t.Context(), nil)
 	if err != nil {
-		w.t.Error(err)
+		w.t.Errorf("Diagnose failed: %v", err)
 	}
 	return lines(w.t, resp.GetChecks())
 }
@@ -136,7 +136,7 @@ func lines(t *testing.T, checks []*iapmeshv1.Check) (out []string) {
 		out = append(out, fmt.Sprintf("%s %s %s %v %s", strings.TrimPrefix(c.Result.String(), "CHECK_RESULT_"), c.Area,
 			c.Object, c.Nodes, c.Cause))
 		if c.Code == "" || c.Object == "" || c.Cause == "" || (c.Remedy == "") != (c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK) {
-			t.Errorf("incomplete: %v", c)
+			t.Errorf("check %v is incomplete, want a code, an object, a cause, and a remedy unless it is OK", c)
 		}
 	}
 	return out
@@ -151,7 +151,7 @@ func has(t *testing.T, lines []string, prefixes ...string) {
 	t.Helper()
 	for _, prefix := range prefixes {
 		if count(lines, prefix) != 1 {
-			t.Errorf("want one %q in\n%.5000s", prefix, strings.Join(lines, "\n"))
+			t.Errorf("want exactly one check that starts with %q, got:\n%.5000s", prefix, strings.Join(lines, "\n"))
 		}
 	}
 }

@@ -28,7 +28,7 @@ func TestOnlyANodeThatUsersReachIsToBeTakenOutOfDNS(t *testing.T) {
 			}
 		}
 		if remedy == "" || strings.Contains(remedy, "DNS") != (kind == "public") {
-			t.Errorf("%s: the remedy is %q", kind, remedy)
+			t.Errorf("%s node: remedy = %q, want one that mentions DNS only for a public node", kind, remedy)
 		}
 	}
 }

@@ -126,12 +126,13 @@ func TestThePortsAreTriedFromOtherNodes(t *testing.T) {
 				got := w.diagnose()
 				has(t, got, tc.want...)
 				if count(got, tc.never) > count(got, tc.never+" certificates") {
-					t.Errorf("%q in\n%s", tc.never, strings.Join(got, "\n"))
+					t.Errorf("want no check that starts with %q, got:\n%s", tc.never, strings.Join(got, "\n"))
 				}
 
 				w.older = "px"
 				if mixed := w.diagnose(); !slices.Equal(mixed, got) {
-					t.Errorf("with a node that sends no codes:\n%s", strings.Join(mixed, "\n"))
+					t.Errorf("the checks differ when one node sends no codes, want them unchanged; got:\n%s",
+						strings.Join(mixed, "\n"))
 				}
 			})
 		})
@@ -156,19 +157,19 @@ func TestAClosedPortIsAWarningUntilItOpens(t *testing.T) {
 		go w.mesh.RetryPorts(t.Context(), 0)
 		time.Sleep(time.Minute)
 		if tries.Load() > 0 {
-			t.Error("nodes have tried the port without doctor")
+			t.Error("nodes probed the port before doctor was run, want no probes")
 		}
 
 		w.diagnose()
 		time.Sleep(time.Minute)
 		if got := w.mesh.Warnings(); len(got) != 1 || got[0].Subject != "px" {
-			t.Errorf("while it is closed: %v", got)
+			t.Errorf("warnings while the port is closed = %v, want one about px", got)
 		}
 
 		repaired.Store(true)
 		time.Sleep(20 * time.Second)
 		if got := w.mesh.Warnings(); len(got) > 0 {
-			t.Errorf("when it is open: %v", got)
+			t.Errorf("warnings after the port opened = %v, want none", got)
 		}
 	})
 }
@@ -185,7 +186,7 @@ func TestSilenceDoesNotOpenAPort(t *testing.T) {
 		go w.mesh.RetryPorts(t.Context(), 0)
 		time.Sleep(50 * time.Second) // ends between two probes
 		if got := w.mesh.Warnings(); len(got) != 1 {
-			t.Errorf("nobody has seen the port open, but the warnings are %v", got)
+			t.Errorf("warnings = %v, want one, because no node has seen the port open", got)
 		}
 	})
 }
@@ -198,7 +199,8 @@ func TestANodeAloneCannotTryItsFirewall(t *testing.T) {
 		got := w.diagnose()
 		has(t, got, "NOT_CHECKED nodes HTTPS listener of node px [eu/px]", "OK dns connection to app.test, auth.test")
 		if count(got, "OK nodes HTTPS")+count(got, "NOT_CHECKED dns connection") > 0 {
-			t.Error(strings.Join(got, "\n"))
+			t.Errorf("want the HTTPS listener not reported as OK, and the DNS connection checked, got:\n%s",
+				strings.Join(got, "\n"))
 		}
 	})
 }

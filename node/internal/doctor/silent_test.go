@@ -47,7 +47,7 @@ func TestChecksDoNotGrowWithDeadProxies(t *testing.T) {
 	t.Parallel()
 	few, tried := withDeadProxies(t, health.MaxOfKind, true)
 	if tried != health.MaxOfKind || count(few, "FINDING nodes node dead-") != health.MaxOfKind {
-		t.Errorf("of a few, %d were tried: %q", tried, few)
+		t.Errorf("with few dead proxies, %d were dialed, want all of them and a finding for each; checks: %q", tried, few)
 	}
 
 	for marked, want := range map[bool]string{
@@ -58,11 +58,11 @@ func TestChecksDoNotGrowWithDeadProxies(t *testing.T) {
 		has(t, checks, want, "OK clocks node px")
 		for _, line := range checks {
 			if strings.Contains(line, "node dead-") && !strings.HasPrefix(line, "OK") {
-				t.Errorf("marked as silent: %t: %s", marked, line)
+				t.Errorf("marked silent = %t: got the per-node check %s, want the dead proxies merged", marked, line)
 			}
 		}
 		if marked && tried > 0 {
-			t.Errorf("%d silent proxies were tried", tried)
+			t.Errorf("%d silent proxies were dialed, want 0", tried)
 		}
 	}
 }
@@ -88,6 +88,6 @@ func TestSlowProxiesAreNotReportedAsDown(t *testing.T) {
 	has(t, checks, "NOT_CHECKED nodes many nodes [] the checks of 14 proxies timed out (slow-00,",
 		"FINDING nodes node dead [] it is not responding")
 	if count(checks, "FINDING nodes many nodes") > 0 {
-		t.Errorf("slow proxies are a finding: %q", checks)
+		t.Errorf("checks = %q, want slow proxies not reported as a finding", checks)
 	}
 }

@@ -21,7 +21,7 @@ func TestForwardingLoopIsAFinding(t *testing.T) {
 	got := judgeUpstream(t.Context(), &proxy.Target{}, http.StatusLoopDetected, nil)
 
 	if got.Result != iapmeshv1.CheckResult_CHECK_RESULT_FINDING || !strings.Contains(got.String(), "forwarding loop") {
-		t.Errorf("got %v", got)
+		t.Errorf("judgeUpstream = %v, want a finding about a forwarding loop", got)
 	}
 }
 
@@ -31,7 +31,7 @@ func TestRefusedClientAddressIsNotChecked(t *testing.T) {
 	got := judgeUpstream(t.Context(), &proxy.Target{}, http.StatusForbidden, healthcheck.ErrClientRefused)
 
 	if got.Result != iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED {
-		t.Errorf("got %v", got)
+		t.Errorf("judgeUpstream = %v, want NOT_CHECKED", got)
 	}
 }
 
@@ -51,6 +51,7 @@ func TestUnreachableIngressIsNotTriedForEachRoute(t *testing.T) {
 	checks := tryURL(t.Context(), targets, make(slots, maxTries), "")
 
 	if len(checks) != 1 || tries.Load() > maxTriesPerURL {
-		t.Errorf("%d tries give %v", tries.Load(), checks)
+		t.Errorf("tryURL made %d attempts and returned %v, want at most maxTriesPerURL attempts and one check",
+			tries.Load(), checks)
 	}
 }

@@ -44,11 +44,11 @@ func TestAConnectionInTheBacklogIsStillAccepted(t *testing.T) {
 	defer c.Close()
 	client.Close()
 	if got, err := io.ReadAll(c); string(got) != "an order" || err != nil {
-		t.Errorf("read %q, %v", got, err)
+		t.Errorf("read %q, %v from the accepted connection; want \"an order\"", got, err)
 	}
 
 	if _, err := l.Accept(); !errors.Is(err, net.ErrClosed) {
-		t.Errorf("after the backlog: %v", err)
+		t.Errorf("Accept after the backlog is empty: got error %v, want ErrClosed", err)
 	}
 }
 
@@ -59,6 +59,6 @@ func TestCloseEndsTheBacklog(t *testing.T) {
 	l.Close()
 	_ = client.SetReadDeadline(time.Now().Add(time.Minute))
 	if _, err := client.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Errorf("the connection is still open: %v", err)
+		t.Errorf("Read after Close: got error %v, want the connection closed", err)
 	}
 }

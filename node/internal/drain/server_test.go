@@ -110,10 +110,10 @@ func TestHowLongAServerWaits(t *testing.T) {
 				server.Drain(t.Context(), tc.idle)
 				stop()
 				if err := <-stopped; err != nil {
-					t.Error(err)
+					t.Errorf("Run failed: %v", err)
 				}
 				if took := time.Since(began); took < tc.want || took > tc.want+s/10 {
-					t.Errorf("it has stopped after %s, want %s", took, tc.want)
+					t.Errorf("the server stopped after %s, want %s", took, tc.want)
 				}
 				if err := <-answered; (err != nil) != tc.cut {
 					t.Errorf("the client got the error %v; want one: %v", err, tc.cut)
@@ -128,6 +128,6 @@ func TestRunReturnsTheErrorOfItsListener(t *testing.T) {
 	broken := errors.New("broken")
 	server := drain.New(&http.Server{}, &pipes{closed: make(chan struct{})})
 	if err := server.Run(t.Context(), func() error { return broken }, func() {}); !errors.Is(err, broken) {
-		t.Errorf("got %v", err)
+		t.Errorf("Run: got error %v, want %v", err, broken)
 	}
 }

@@ -39,13 +39,13 @@ func expect(t *testing.T, got []*iapmeshv1.Warning, patterns ...string) {
 		patterns = nil
 	}
 	if len(got) != len(patterns) {
-		t.Fatalf("got %v, want %q", got, patterns)
+		t.Fatalf("warnings = %v, want %q", got, patterns)
 	}
 
 	for i, pattern := range patterns {
 		kind, text, _ := strings.Cut(pattern, " ")
 		if health.KindName(got[i].Kind) != kind || !strings.Contains(got[i].Text, text) {
-			t.Errorf("got %v, want %q", got[i], pattern)
+			t.Errorf("warning = %v, want %q", got[i], pattern)
 		}
 	}
 }
@@ -203,7 +203,7 @@ func TestWarningsDoNotGrowWithRoutes(t *testing.T) {
 
 	got := watch.Warnings(viewOf(t, separate, keyring.Contents{}), time.Now())
 	if len(got) != 21 || !strings.Contains(got[20].Text, "5 more certificates") {
-		t.Errorf("got %v, want 20 warnings and one that counts the rest", got)
+		t.Errorf("warnings = %v, want 20 and one that counts the rest", got)
 	}
 }
 
@@ -215,7 +215,7 @@ func TestApplyWarnsAboutChangedResources(t *testing.T) {
 	got := expiry.OfChanges(v.Config, []*iapmeshv1.ResourceChange{{Kind: "Route", Name: "new", Action: "created"},
 		{Kind: "Route", Name: "old", Action: "unchanged"}, {Kind: "Route", Name: "gone", Action: "deleted"}}, time.Now())
 	if len(got) != 1 || !strings.HasPrefix(got[0].Text, `Route/new: upstreams[0].ca: the certificate "a" expires`) {
-		t.Error(got)
+		t.Errorf("OfChanges = %v, want one warning, about the created route", got)
 	}
 }
 
@@ -256,7 +256,7 @@ func TestCertificatesInSecrets(t *testing.T) {
 			soon+"secret saml (the mesh's SAML key)")
 	}
 	if secrets.opened != 2 {
-		t.Errorf("two secrets were decrypted %d times", secrets.opened)
+		t.Errorf("Open was called %d times, want 2: once for each secret in use", secrets.opened)
 	}
 }
 

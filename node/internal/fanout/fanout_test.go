@@ -72,7 +72,7 @@ func TestExplain(t *testing.T) {
 		})
 
 		if got := fanout.Explain(err); got != tc.want {
-			t.Errorf("got %+v, want %+v", got, tc.want)
+			t.Errorf("Explain = %+v, want %+v", got, tc.want)
 		}
 	}
 }

@@ -57,7 +57,7 @@ func TestRecipient(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if got := followers.Recipient(test.write.Key, test.write.Value); got != test.want {
-				t.Errorf("got %q, want %q", got, test.want)
+				t.Errorf("Recipient = %q, want %q (empty means all followers)", got, test.want)
 			}
 		})
 	}

@@ -42,7 +42,7 @@ func TestFilteredViewDecidesLikeFullState(t *testing.T) {
 				want, got := h.decide(p, h.view, tokens), h.decide(p, filtered, tokens)
 				trimmed := cmpopts.IgnoreFields(keyring.SigningKey{}, "Region", "ProvisioningKey")
 				if diff := cmp.Diff(want, got, trimmed); diff != "" {
-					t.Fatalf("%s at %s (-full +filtered):\n%s", p.id, h.revision(), diff)
+					t.Fatalf("decisions of proxy %s at revision %s differ (-full +filtered):\n%s", p.id, h.revision(), diff)
 				}
 				for kid := range tokens {
 					key := filtered.Keyring.SigningKeys[kid]
@@ -51,7 +51,7 @@ func TestFilteredViewDecidesLikeFullState(t *testing.T) {
 			}
 
 			if !differed {
-				t.Error("no token was checked against a record that the filter had left outdated")
+				t.Error("no token was checked against a record that the filter left outdated, so this seed does not exercise the filter")
 			}
 		})
 	}

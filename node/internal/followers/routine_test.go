@@ -43,7 +43,7 @@ func TestOnlyBookkeepingIsRoutine(t *testing.T) {
 		"unknown record":      {store.Entry{Key: "future/1"}, false},
 	} {
 		if got := followers.Routine(tc.entry); got != tc.routine {
-			t.Errorf("%s: routine is %t, want %t", name, got, tc.routine)
+			t.Errorf("%s: Routine = %t, want %t", name, got, tc.routine)
 		}
 	}
 }

@@ -86,7 +86,7 @@ func TestEachUserHasOneBudget(t *testing.T) {
 		spends("ana", 11)
 
 		if got, want := fmt.Sprint(waits), "[0s 3s 0s 2s 0s 3m20s 1m21s 1s]"; got != want {
-			t.Errorf("waits %s, want %s", got, want)
+			t.Errorf("waits returned by Spend = %s, want %s", got, want)
 		}
 	})
 }
@@ -96,6 +96,7 @@ func TestManyEventsDoNotFillTheMemoryOfTheSpool(t *testing.T) {
 	p, log := admitEvents(t, "", true, time.Millisecond) // the spool is not started, so nothing is synced
 	err := p.Record(slices.Repeat([]gate.Event{outputEvent(strings.Repeat("a", 100))}, 1500)...)
 	if err == nil || len(log.records) != 1+1024 {
-		t.Errorf("%d records were appended before the first sync: %v", len(log.records), err)
+		t.Errorf("%d records were appended without a sync (error %v), want the decision plus 1024 events, and an error",
+			len(log.records), err)
 	}
 }

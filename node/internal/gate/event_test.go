@@ -117,7 +117,7 @@ func TestTheOutcomeCountsWhatWasDone(t *testing.T) {
 	p.Close(gate.Outcome{Status: 101})
 	want := map[string]string{"shells": "1", "commands": "2", "statements": "1"}
 	if end := log.records[len(log.records)-1]; !maps.Equal(end.Detail, want) {
-		t.Errorf("the outcome has %v, want %v", end.Detail, want)
+		t.Errorf("details of the outcome record = %v, want %v", end.Detail, want)
 	}
 }
 
@@ -146,16 +146,18 @@ func TestEvents(t *testing.T) {
 
 			err := p.Record(outputEvent("a" + strings.Repeat("b", c.size)))
 			if errors.Is(err, gate.ErrNotRecorded) != c.refuse || err != nil && !c.refuse {
-				t.Fatal(err)
+				t.Fatalf("Record: got error %v, want ErrNotRecorded = %v", err, c.refuse)
 			}
 
 			if len(log.records) != 1+c.events || log.records[0].Kind != audit.KindDecision || log.gaps != c.gaps {
-				t.Fatalf("%d gaps, and %+v", log.gaps, log.records)
+				t.Fatalf("got %d gaps and the records %+v, want %v gaps, and the decision followed by %v events",
+					log.gaps, log.records, c.gaps, c.events)
 			}
 			for _, r := range log.records[1:] {
 				if !r.IsEvent() || r.RequestID != "request" || r.Route != "a" || r.Actor.ProvisioningKey != "key" ||
 					!r.DecisionID.IsZero() || (r.Content != nil) != c.content {
-					t.Errorf("%+v", r)
+					t.Errorf("event record = %+v, want the request's ID, route and key, no decision ID, and content only if enabled",
+						r)
 				}
 			}
 		})
@@ -166,7 +168,7 @@ func TestAnEventWaitsForTheDisk(t *testing.T) {
 	t.Parallel()
 	p, log := admitEvents(t, "content: true, on_failure: serve", true, time.Millisecond) // the spool is not started, so nothing is synced
 	if err := p.Record(outputEvent("a")); err != nil || log.gaps != 2 {
-		t.Errorf("%v; %d gaps, want those of the decision and of the event", err, log.gaps)
+		t.Errorf("Record returned %v with %d gaps, want no error and 2 gaps: the decision and the event", err, log.gaps)
 	}
 }
 
@@ -176,6 +178,6 @@ func TestAnonymousEventsStopAtTheShare(t *testing.T) {
 	log.run()
 	log.share = errors.New("used up")
 	if err := p.Record(outputEvent("a")); !errors.Is(err, gate.ErrNotRecorded) || len(log.records) != 1 {
-		t.Errorf("%v, with the records %+v; want only the decision", err, log.records)
+		t.Errorf("Record returned %v with the records %+v, want ErrNotRecorded and only the decision", err, log.records)
 	}
 }

@@ -102,7 +102,7 @@ func TestWarnOfExpiry(t *testing.T) {
 					got = append(got, fmt.Sprintf("%s: %s in %s", time.Since(began), e.Group, e.Left))
 				})
 				if !slices.Equal(got, tc.want) || p.Err() != nil {
-					t.Errorf("%q, want %q: %v", got, tc.want, p.Err())
+					t.Errorf("expiry warnings = %q, want %q; permit error = %v, want nil", got, tc.want, p.Err())
 				}
 			})
 		})

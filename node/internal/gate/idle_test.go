@@ -69,7 +69,8 @@ func TestIdleTimeoutFollowsTheRoute(t *testing.T) {
 
 			isIdle := errors.As(atServer.Err(), new(*gate.IdleError))
 			if got := time.Since(start); got != tc.closesAt || isIdle != (got != never) {
-				t.Errorf("%s: %v after %s, want the end after %s", name, atServer.Err(), got, tc.closesAt)
+				t.Errorf("%s: the permit has error %v after %s, want it closed as idle after %s (24h means never)",
+					name, atServer.Err(), got, tc.closesAt)
 			}
 			synctest.Wait()
 			must.Do(t, relayed.Err())
@@ -92,7 +93,7 @@ func TestIdleTimerWaitsForAllOperations(t *testing.T) {
 		time.AfterFunc(70*time.Minute, timer.Touch)
 
 		if got := <-expired; got != 85*time.Minute {
-			t.Errorf("expired after %s, want 15 minutes after the last activity", got)
+			t.Errorf("the timer expired after %s, want 85m: 15 minutes after the last activity", got)
 		}
 	})
 }

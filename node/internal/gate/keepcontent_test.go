@@ -18,6 +18,6 @@ func TestKeptContentNeedsNoSetting(t *testing.T) {
 
 	content := log.records[1].Content
 	if content == nil || string(content.Data) != "the full text" {
-		t.Errorf("the record has the content %+v", content)
+		t.Errorf("content of the record = %+v, want \"the full text\"", content)
 	}
 }

@@ -36,12 +36,12 @@ func TestConnectionsAreLimitedForEachCaller(t *testing.T) {
 			var err error
 			last, err = g.OpenQuota(tc.caller)
 			if err != nil {
-				t.Fatalf("case %d, after %d connections: %v", i, n, err)
+				t.Fatalf("case %d: OpenQuota failed after %d connections: %v", i, n, err)
 			}
 		}
 
 		if _, err := last.Another(); !errors.Is(err, gate.ErrTooManyConnections) {
-			t.Errorf("case %d, a channel beyond the limit: %v", i, err)
+			t.Errorf("case %d: Another beyond the limit: got error %v, want ErrTooManyConnections", i, err)
 		}
 
 		last.Close()
@@ -49,7 +49,8 @@ func TestConnectionsAreLimitedForEachCaller(t *testing.T) {
 		_, first := g.OpenQuota(tc.same)
 		_, second := g.OpenQuota(tc.same)
 		if first != nil || !errors.Is(second, gate.ErrTooManyConnections) {
-			t.Errorf("case %d, after one was closed: %v, and then %v", i, first, second)
+			t.Errorf("case %d: after closing one connection, two OpenQuota calls returned %v and %v; want nil and ErrTooManyConnections",
+				i, first, second)
 		}
 	}
 }
@@ -67,20 +68,20 @@ func TestBytesAreLimitedForEachCaller(t *testing.T) {
 
 	large, small, other := open("okta/ana"), open("okta/ana"), open("okta/bob")
 	if large.Reserve(128<<20) != nil || small.MustWait(1<<20) {
-		t.Error("half of the limit is too much")
+		t.Error("with 128 MiB reserved, Reserve failed or a stream must wait; want neither at half the limit")
 	}
 
 	if large.Reserve(128<<20) != nil || !small.MustWait(1<<20) || small.MustWait(64<<10) || other.MustWait(1<<20) {
-		t.Error("at the limit, the wrong streams wait")
+		t.Error("at the limit, want MustWait true only for a large reservation of the same user")
 	}
 	if small.Reserve(64<<10) != nil || !errors.Is(small.Reserve(1), gate.ErrTooManyBytes) || other.Reserve(1<<20) != nil {
-		t.Error("at the limit, the wrong bytes are refused")
+		t.Error("at the limit, want Reserve to allow 64 KiB and refuse more, without affecting another user")
 	}
 
 	large.Close()
 	large.Add(1 << 30)
 	if err := small.Reserve(256<<20 - 64<<10); err != nil {
-		t.Errorf("after the other connection has ended: %v", err)
+		t.Errorf("Reserve after the other connection was closed: got error %v, want nil", err)
 	}
 }
 
@@ -91,15 +92,15 @@ func TestLargeBuffersCountAsConnections(t *testing.T) {
 	other, _ := wide.Another()
 
 	if wide.Widen(4094) != nil || !errors.Is(other.Widen(1), gate.ErrTooManyConnections) {
-		t.Error("the limit is not 4,096")
+		t.Error("want Widen to succeed up to 4096 connections and fail beyond that")
 	}
 
 	if wide.Widen(-2) != nil || other.Widen(3) == nil || other.Widen(2) != nil {
-		t.Error("two connections are not given back, or a refusal counts")
+		t.Error("after Widen(-2), want exactly two connections available, even after a refused Widen(3)")
 	}
 
 	wide.Close()
 	if wide.Widen(-4092) != nil || other.Widen(4094) == nil || other.Widen(4093) != nil {
-		t.Error("Close does not give all back, once")
+		t.Error("after Close, want the connection's share released exactly once")
 	}
 }

@@ -61,20 +61,20 @@ func TestManyAddressesResetNoRateAndTakeNoRoomOfUsers(t *testing.T) {
 		const room = 100_000
 		for address := range room + 1 { // the last address uses the counter that all further addresses share
 			if err := admit(address, ""); err != nil {
-				t.Fatalf("address %d: %v", address, err)
+				t.Fatalf("first request from address %d failed: %v", address, err)
 			}
 		}
 
 		for _, address := range []int{0, room + 1} {
 			err := admit(address, "")
 			if over, ok := errors.AsType[*gate.RateError](err); !ok || over.RetryAfter != time.Hour {
-				t.Errorf("address %d: %v", address, err)
+				t.Errorf("request from address %d: got error %v, want a RateError with RetryAfter 1h", address, err)
 			}
 		}
 
 		for _, user := range []string{"ana", "bob"} {
 			if err := admit(0, user); err != nil {
-				t.Errorf("%s: %v", user, err)
+				t.Errorf("first request of user %s failed: %v", user, err)
 			}
 		}
 	})

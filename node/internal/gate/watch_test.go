@@ -126,7 +126,7 @@ func (s *sweeping) after(d time.Duration, watched int, recorded ...string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if got := s.live.Stats(nil).Requests; got != watched || !slices.Equal(s.decisions, recorded) {
-		s.t.Errorf("%d are watched and %q recorded, want %d and %q", got, s.decisions, watched, recorded)
+		s.t.Errorf("watched permits = %d and recorded decisions = %q, want %d and %q", got, s.decisions, watched, recorded)
 	}
 }
 
@@ -189,7 +189,8 @@ func TestCloseDuringTheSweep(t *testing.T) {
 
 		s.revoke("b")
 		if ctx := b.Context(); !errors.Is(ctx.Err(), context.Canceled) || b.Err() != nil || b.interrupts.Load() > 0 {
-			t.Errorf("context: %v; access: %v; %d interrupts", ctx.Err(), b.Err(), b.interrupts.Load())
+			t.Errorf("closed permit: context error %v, access error %v, %d interrupts; want Canceled, nil and 0",
+				ctx.Err(), b.Err(), b.interrupts.Load())
 		}
 	})
 }
@@ -230,14 +231,15 @@ func TestRevocationAroundTheSweep(t *testing.T) {
 				story(s, p)
 				synctest.Wait()
 				if !errors.Is(p.Err(), session.ErrRevoked) || p.Context().Err() == nil {
-					t.Errorf("access: %v; context: %v", p.Err(), p.Context().Err())
+					t.Errorf("permit error = %v, context error = %v; want ErrRevoked and a cancelled context",
+						p.Err(), p.Context().Err())
 				}
 
 				s.after(time.Second, 0, "a")
 				p.Close(gate.Outcome{})
 				s.after(time.Second, 0, "a")
 				if got := p.interrupts.Load(); got != 1 {
-					t.Errorf("%d interrupts, want 1", got)
+					t.Errorf("the protocol was interrupted %d times, want 1", got)
 				}
 			})
 		})

@@ -73,7 +73,8 @@ func TestAProxyEndsAGraceByItself(t *testing.T) {
 			_, opening := cipher.Open(nil, nil, text, nil)
 			_, byOld := aead.Open(nil, nil, cipher.Seal(nil, nil, []byte("text"), nil), nil)
 			if (opening == nil) != want || (byOld == nil) != want {
-				t.Errorf("%s: the old secret decrypts: %v, and encrypts: %v; want %t", name, opening, byOld, want)
+				t.Errorf("%s: decrypting old data returned %v, and decrypting new data with the old secret returned %v; want both to succeed: %t",
+					name, opening, byOld, want)
 			}
 			c.change(&contents)
 		}
@@ -86,7 +87,7 @@ func FuzzDecode(f *testing.F) {
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, encoded []byte) {
 		if l := grace.Decode(encoded, present); len(l.Earlier) > 0 && !bytes.Equal(l.Encode(present), encoded) {
-			t.Errorf("%x is read as %v", encoded, l)
+			t.Errorf("Decode(%x) = %v, which does not encode to the same bytes", encoded, l)
 		}
 	})
 }

@@ -24,7 +24,7 @@ func TestWritesWhatAFramerWould(t *testing.T) {
 	t.Parallel()
 	got := h2frame.WithInitialWindow(settings(7), 5)
 	if !bytes.Equal(got, settings(5)) || !bytes.HasSuffix(got, h2frame.WindowUpdate(3, 9)) {
-		t.Errorf("% x", got)
+		t.Errorf("rewritten frames = % x, want the bytes that http2.Framer writes", got)
 	}
 }
 
@@ -44,13 +44,14 @@ func FuzzScanner(f *testing.F) {
 
 				want, err := http2.ReadFrameHeader(bytes.NewReader(data[start:end]))
 				if complete := err == nil && end-start == 9+int(want.Length); complete != (got != nil) {
-					t.Fatalf("bytes %d to %d: got %v, want %v", start, end, got, want)
+					t.Fatalf("bytes %d to %d: Next = %v, want a frame only when the one with header %v is complete",
+						start, end, got, want)
 				}
 				if got == nil {
 					continue
 				}
 				if got.Kind() != want.Type || got.Stream() != want.StreamID {
-					t.Fatalf("got %v, want %v", got, want)
+					t.Fatalf("frame = %v, want the type and stream of %v", got, want)
 				}
 				start = end
 			}

@@ -25,20 +25,20 @@ func TestStateKeepsTheStartOfAFailure(t *testing.T) {
 
 	s.Suspect()
 	if s.Status() != healthcheck.Suspect || s.Failure().Err != nil {
-		t.Errorf("a suspicion gives status %d and %v", s.Status(), s.Failure())
+		t.Errorf("after Suspect: status = %d, failure = %v; want Suspect and no error", s.Status(), s.Failure())
 	}
 
 	s.Confirm(errDown, began)
 	s.Suspect()
 	s.Confirm(later, began.Add(time.Minute))
 	if f := s.Failure(); !errors.Is(f.Err, later) || !f.Since.Equal(began) {
-		t.Errorf("got %v", f)
+		t.Errorf("Failure = %v, want the latest error and the time of the first failure", f)
 	}
 
 	s.Pass()
 	s.Confirm(errDown, began)
 	if s.Status() != healthcheck.Healthy {
-		t.Error("a check has overruled a user who was served while it ran")
+		t.Error("status after Pass and then Confirm is not Healthy; a check must not override a request that succeeded while it ran")
 	}
 }
 
@@ -53,7 +53,7 @@ func TestEjectionBacksOffAndEndsWithSlowStart(t *testing.T) {
 			early := a.Available(now())
 			time.Sleep(time.Nanosecond)
 			if early || !a.Available(now()) || a.Healthy() {
-				t.Fatalf("the trial request does not come after %s", ejection)
+				t.Fatalf("want the address unhealthy, and available for a trial request exactly after %s", ejection)
 			}
 			a.Begin()
 			a.Unreachable(errDown)
@@ -62,7 +62,7 @@ func TestEjectionBacksOffAndEndsWithSlowStart(t *testing.T) {
 		a.Responded()
 		time.Sleep(5 * time.Second)
 		if !a.Proven() || a.Share(now()) != 0.5 {
-			t.Errorf("proven: %t, share: %f", a.Proven(), a.Share(now()))
+			t.Errorf("5s after recovery: Proven = %t, Share = %f; want true and 0.5", a.Proven(), a.Share(now()))
 		}
 	})
 }
@@ -79,7 +79,7 @@ func TestWaitingRequestMakesOnlyItsHostSuspect(t *testing.T) {
 		time.Sleep(5 * time.Second)
 
 		if due := r.Due(inUse, 5*time.Second); len(due) != 1 || r.Host(due[0]) != "a" {
-			t.Errorf("%d subjects are due", len(due))
+			t.Errorf("%d subjects are due, want only the one for host a", len(due))
 		}
 	})
 }
@@ -90,13 +90,13 @@ func TestSubjectsAreBounded(t *testing.T) {
 
 	s := r.Subject(address, "one.example.com")
 	if r.Subject(address, "two.example.com") != s {
-		t.Error("each name below a wildcard has a subject")
+		t.Error("two hosts under a wildcard have separate subjects, want one shared subject")
 	}
 
 	s.Fail(errDown, time.Now())
 	r.Due(func(*healthcheck.Address) bool { return false }, time.Second)
 	if f := r.Failure(address.Upstream); f.Err != nil {
-		t.Errorf("an address that the route has lost still has %v", f)
+		t.Errorf("failure of an address that the route no longer uses = %v, want none", f)
 	}
 }
 

@@ -105,7 +105,7 @@ func TestAuthURLAsksForClasses(t *testing.T) {
 			query := at.Query()
 			if query.Get("acr_values") != tc.values || query.Has("acr_values") != (tc.values != "") ||
 				query.Get("claims") != tc.claims {
-				t.Errorf("asks %v", query)
+				t.Errorf("query = %v, want acr_values %q and claims %q", query, tc.values, tc.claims)
 			}
 		})
 	}
@@ -136,7 +136,7 @@ func TestClassesComeOnlyFromTheIDToken(t *testing.T) {
 			found, err := client.Exchange(t.Context(), view, p,
 				idpclient.Attempt{Verifier: "v", ACR: []string{"phr", "c1"}}, "code")
 			if err != nil || found.Who.Email == "" || !slices.Equal(found.Who.ACR, strings.Fields(tc.want)) {
-				t.Errorf("%+v, error %v, want the classes %q", found.Who, err, tc.want)
+				t.Errorf("Exchange = %+v, %v; want an email address and the ACR values %q", found.Who, err, tc.want)
 			}
 		})
 	}
@@ -147,7 +147,7 @@ func TestRefusal(t *testing.T) {
 	client, p, view := classProvider{}.start(t)
 	attempt := idpclient.Attempt{Provider: p.Name, Digest: p.Digest, Verifier: "v"}
 	if got := client.Interpret(t.Context(), view, attempt, url.Values{"code": {"c"}}); got.Refusal != nil {
-		t.Error(got.Refusal)
+		t.Errorf("refusal for a valid code = %v, want none", got.Refusal)
 	}
 
 	for code, want := range map[string]idpclient.Reason{
@@ -155,7 +155,7 @@ func TestRefusal(t *testing.T) {
 	} {
 		got := client.Interpret(t.Context(), view, attempt, url.Values{"error": {code}}).Refusal
 		if got == nil || got.Reason != want || !fault.Is(got, fault.Denied) {
-			t.Errorf("%s: got the refusal %#v, want the reason %d", code, got, want)
+			t.Errorf("error %s: refusal = %#v, want Denied with reason %d", code, got, want)
 		}
 	}
 }
@@ -168,7 +168,7 @@ func TestEntraIsKnownWithoutItsPreset(t *testing.T) {
 	} {
 		p := &idpclient.Provider{Issuer: "https://" + host + "/tenant/v2.0"}
 		if at := p.AuthURL(idpclient.Attempt{ACR: []string{"c1"}}, "state"); strings.Contains(at, "acrs") != want {
-			t.Errorf("%s is asked %s", host, at)
+			t.Errorf("issuer host %s: auth URL = %s, want an acrs claim request: %v", host, at, want)
 		}
 	}
 }

@@ -110,7 +110,7 @@ func TestGroupsThatCannotBeReadAreNotKnown(t *testing.T) {
 	} {
 		got, err := idpclient.IdentityOf("okta", resource.OIDC{}, []byte(test.claims))
 		if err != nil || got.GroupsUnknown == test.known || !test.known && got.Groups != nil {
-			t.Errorf("%s: %+v, %v", name, got, err)
+			t.Errorf("%s: IdentityOf = %+v, %v; want groups known = %v, and no groups if unknown", name, got, err, test.known)
 		}
 	}
 }
@@ -128,14 +128,14 @@ func TestClaimsThatMeanNobodyAreRefused(t *testing.T) {
 		"a subject in other case": `{"SUB":"1"}`,
 	} {
 		if got, err := idpclient.IdentityOf("okta", resource.OIDC{}, []byte(claims)); err == nil {
-			t.Errorf("%s: taken as %+v", name, got)
+			t.Errorf("%s: IdentityOf = %+v, want an error", name, got)
 		}
 	}
 
 	if got, err := idpclient.IdentityOf("okta", resource.OIDC{GroupsClaim: "roles"},
 		[]byte(`{"sub":"1","groups":["admin"],"roles":["user"]}`)); err != nil ||
 		cmp.Diff([]string{"okta/user"}, got.Groups) != "" {
-		t.Errorf("groups %q of another claim than was asked for: %v", got.Groups, err)
+		t.Errorf("groups with groups_claim roles = %q, %v; want [okta/user]", got.Groups, err)
 	}
 }
 
@@ -189,7 +189,7 @@ func TestGroupsAndAddressesComeInManyForms(t *testing.T) {
 				want = append(want, "p/"+g)
 			}
 			if got.GroupsUnknown != (want == nil) || cmp.Diff(want, got.Groups) != "" || got.Email != test.email {
-				t.Errorf("%+v", got)
+				t.Errorf("identity = %+v, want groups %q and email %q", got, want, test.email)
 			}
 		})
 	}
@@ -213,7 +213,7 @@ func FuzzClaims(f *testing.F) {
 		}
 		if err := got.Validate(); err != nil || !strings.HasPrefix(got.Subject, "okta/") ||
 			strings.Count(got.Email, "@") > 1 {
-			t.Errorf("%q: %+v: %v", payload, got, err)
+			t.Errorf("IdentityOf(%q) = %+v (validation error %v), want a valid okta identity", payload, got, err)
 		}
 	})
 }
@@ -226,7 +226,7 @@ func TestWithTheSeparatorOfSetupEachGroupIsAsItWasSent(t *testing.T) {
 		got, err := idpclient.IdentityOf("sso", resource.OIDC{GroupsSeparator: "\x1f"},
 			[]byte(`{"sub":"1","groups":`+claim+`}`))
 		if err != nil || !cmp.Equal(got.Groups, []string{"sso/" + want}) {
-			t.Errorf("%s: %q, %v; want %q", claim, got.Groups, err, want)
+			t.Errorf("groups claim %s: groups = %q, %v; want only %q", claim, got.Groups, err, want)
 		}
 	}
 }

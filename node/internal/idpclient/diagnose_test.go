@@ -79,7 +79,7 @@ func (d *diagnosed) start(t *testing.T, secret string) func() string {
 			out += fmt.Sprintf("%s %s: %s. %s\n", c.Result, c.Object, c.Cause, c.Remedy)
 		}
 		if strings.Contains(out, secret[1:]) {
-			t.Errorf("the secret is shown:\n%s", out)
+			t.Errorf("the checks reveal the client secret:\n%s", out)
 		}
 		return out
 	}
@@ -114,7 +114,7 @@ func TestDiagnoseSaysOKOnlyWithProof(t *testing.T) {
 	} {
 		d := &diagnosed{answers: map[string]http.HandlerFunc{tc.path: tc.answer}}
 		if got := d.start(t, tc.secret)(); !strings.Contains(got, "RESULT_"+tc.want) {
-			t.Errorf("%s: want %s in\n%s", name, tc.want, got)
+			t.Errorf("%s: want a check with %s, got:\n%s", name, tc.want, got)
 		}
 	}
 }
@@ -132,7 +132,7 @@ func TestDiagnoseIsNotSureOfAnAddressWithoutTheNodesPort(t *testing.T) {
 
 	if got := d.start(t, rightSecret)(); !strings.Contains(got, "NOT_CHECKED redirect address") ||
 		!strings.Contains(got, "register https://auth.test:8443/") {
-		t.Error(got)
+		t.Errorf("want the redirect address NOT_CHECKED, with advice to register it with the port, got:\n%v", got)
 	}
 }
 
@@ -141,14 +141,15 @@ func TestDiagnoseSendsAWrongSecretOnce(t *testing.T) {
 	d := &diagnosed{}
 	diagnose := d.start(t, rightSecret)
 	if first, second := diagnose(), diagnose(); first != second || d.wrong.Load() != 1 {
-		t.Errorf("%d wrong secrets:\n%s\n%s", d.wrong.Load(), first, second)
+		t.Errorf("Diagnose sent %d wrong secrets, want 1 and the same result from both runs:\n%s\n%s",
+			d.wrong.Load(), first, second)
 	}
 }
 
 func TestDiagnoseContactsOnlyTheConfiguredHost(t *testing.T) {
 	t.Parallel()
 	other := httptest.NewUnstartedServer(nil)
-	other.Config.ConnState = func(net.Conn, http.ConnState) { t.Error("another server was contacted") }
+	other.Config.ConnState = func(net.Conn, http.ConnState) { t.Error("Diagnose contacted a server other than the configured host") }
 	other.StartTLS()
 	defer other.Close()
 
@@ -159,7 +160,7 @@ func TestDiagnoseContactsOnlyTheConfiguredHost(t *testing.T) {
 		{answers: map[string]http.HandlerFunc{"/keys": away, "/authorize": away, "/token": away}},
 	} {
 		if got := d.start(t, rightSecret)(); strings.Count(got, "RESULT_OK") > strings.Count(got, "OK clock") {
-			t.Errorf("%s", got)
+			t.Errorf("want no OK check except for the clock, got:\n%s", got)
 		}
 	}
 }

@@ -37,7 +37,7 @@ func TestMaxAgeByProvider(t *testing.T) {
 			t.Fatal(err)
 		}
 		if q := to.Query(); q.Get("max_age") != tc.want || q.Get("prompt") != "login" {
-			t.Errorf("%s: %s, want prompt=login and max_age=%s", name, to.RawQuery, tc.want)
+			t.Errorf("%s: query = %s, want prompt=login and max_age=%s", name, to.RawQuery, tc.want)
 		}
 	}
 }

@@ -51,7 +51,8 @@ func TestRefreshReportsRateLimitsAndKeepsRotatedToken(t *testing.T) {
 				got = limit.RetryAfter()
 			}
 			if !fault.Is(err, fault.Unavailable) || got != tc.want || answer.RefreshToken != tc.token {
-				t.Errorf("retry after %v, token %q: %v", got, answer.RefreshToken, err)
+				t.Errorf("retry after %v, refresh token %q, error %v; want %v, %q and Unavailable",
+					got, answer.RefreshToken, err, tc.want, tc.token)
 			}
 		})
 	}
@@ -86,7 +87,7 @@ func TestRefreshReportsErrorsThatAffectAllUsers(t *testing.T) {
 			_, err := client.Refresh(t.Context(), view, "sso/ana", "first")
 			shared, ok := errors.AsType[sharedError](err)
 			if got := ok && shared.AffectsAllUsers(); got != tc.want || !fault.Is(err, fault.Unavailable) {
-				t.Errorf("affects all users: %v, want %v: %v", got, tc.want, err)
+				t.Errorf("AffectsAllUsers = %v, want %v; error = %v, want Unavailable", got, tc.want, err)
 			}
 		})
 	}
@@ -123,7 +124,7 @@ func TestRateLimitResetHeaders(t *testing.T) {
 			got = limit.RetryAfter()
 		}
 		if got != tc.want {
-			t.Errorf("%s: got %v, want %v", name, got, tc.want)
+			t.Errorf("%s: RetryAfter = %v, want %v", name, got, tc.want)
 		}
 	}
 }
@@ -142,7 +143,7 @@ func TestExhaustedQuotaAtGitHubIsARateLimit(t *testing.T) {
 		_, err := client.Refresh(t.Context(), view, "sso/ana", "first")
 
 		if _, limited := errors.AsType[*idpclient.RateLimitError](err); limited != want {
-			t.Errorf("403 with %s requests remaining: %v", remaining, err)
+			t.Errorf("403 with %s requests remaining: got error %v, want a RateLimitError: %v", remaining, err, want)
 		}
 	}
 }
@@ -160,7 +161,7 @@ func TestSignInRetriesAfterRateLimit(t *testing.T) {
 
 	_, err := client.Exchange(t.Context(), view, p, idpclient.Attempt{Verifier: "v"}, "code")
 	if err != nil || calls.Load() != 2 {
-		t.Errorf("%d calls: %v", calls.Load(), err)
+		t.Errorf("Exchange made %d token requests and returned %v, want 2 and no error", calls.Load(), err)
 	}
 }
 
@@ -170,7 +171,7 @@ func FuzzRetryAfter(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, value string) {
 		if got := idpclient.ParseRetryAfter(value); got != 0 && (got < time.Second || got > 24*time.Hour) {
-			t.Errorf("%q: %v", value, got)
+			t.Errorf("ParseRetryAfter(%q) = %v, want 0 or between 1s and 24h", value, got)
 		}
 	})
 }

@@ -95,7 +95,7 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 			}
 
 			if got.String() != tc.want {
-				t.Errorf("failures: %s, want %s", &got, tc.want)
+				t.Errorf("number of failures per step = %s, want %s", &got, tc.want)
 			}
 		})
 	}

@@ -29,7 +29,7 @@ func FuzzReport(f *testing.F) {
 		all, _ := idpevents.ReadReport(payload, time.Unix(2, 0))
 		for _, who := range all {
 			if who.Subject != "" && !strings.HasPrefix(who.Subject, "okta/") {
-				t.Errorf("it names %q", who.Subject)
+				t.Errorf("the token names the subject %q, want only subjects of okta", who.Subject)
 			}
 		}
 	})
@@ -77,7 +77,7 @@ func TestWhomASignalNames(t *testing.T) {
 			}
 		}
 		if got != tc.want {
-			t.Errorf("%s: %q, want %q", name, got, tc.want)
+			t.Errorf("%s: affected subjects = %q, want %q", name, got, tc.want)
 		}
 	}
 }
@@ -89,7 +89,7 @@ func FuzzSCIM(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, filter, body string) {
 		if name, back := idpevents.ParseSCIM(filter, body); name != back {
-			t.Errorf("the id of %q is that of %q", name, back)
+			t.Errorf("the SCIM ID of user %q resolves to user %q, want the same user", name, back)
 		}
 	})
 }

@@ -38,7 +38,7 @@ func (s scenario) check(t *testing.T, c impact.Change, before string) {
 	got := finding.Texts(slices.Concat(c.AdminRoles(), c.StrandedKeys(), c.LiteralCredentials(), c.PrivateKeys(),
 		c.SignInLoops()))
 	if !slices.EqualFunc(got, s.want, strings.Contains) {
-		t.Errorf("after %q:\n%s\nwant %q", s.edits, strings.Join(got, "\n"), s.want)
+		t.Errorf("findings after the edits %q:\n%s\nwant %q", s.edits, strings.Join(got, "\n"), s.want)
 	}
 }
 

@@ -45,7 +45,7 @@ func TestCountsBodyBytesWhereverReadsEnd(t *testing.T) {
 		io.Copy(io.Discard, c)
 
 		if !slices.Equal(got, []int64{300, 320, 320}) {
-			t.Fatalf("reads of %d bytes: %v", step, got)
+			t.Fatalf("with reads of %d bytes, reported totals = %v, want [300 320 320]", step, got)
 		}
 	}
 }
@@ -67,14 +67,14 @@ func TestStreamsAreForgottenAndBounded(t *testing.T) {
 	client.WriteHeaders(http2.HeadersFrameParam{StreamID: 7, EndStream: true}) // trailers after the response
 	io.Copy(io.Discard, c)
 	if len(c.bodies) > 0 {
-		t.Errorf("ended streams remain: %v", c.bodies)
+		t.Errorf("tracked streams after all have ended = %v, want none", c.bodies)
 	}
 
 	for id := range uint32(maxStreams + 1) {
 		client.WriteHeaders(http2.HeadersFrameParam{StreamID: 2*id + 11})
 	}
 	if _, err := io.Copy(io.Discard, c); !errors.Is(err, errTooManyStreams) {
-		t.Errorf("got %v", err)
+		t.Errorf("opening more than maxStreams streams: got error %v, want errTooManyStreams", err)
 	}
 }
 
@@ -85,7 +85,7 @@ func FuzzRead(f *testing.F) {
 		w.in.Write(data)
 		Stream{c, 1}.Watch(func(received int64) {
 			if received < 0 || received > int64(len(data)) {
-				t.Errorf("counted %d of %d bytes", received, len(data))
+				t.Errorf("counted %d body bytes, want between 0 and the %d bytes of input", received, len(data))
 			}
 		})
 

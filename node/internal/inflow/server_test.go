@@ -52,7 +52,7 @@ func startServer(t *testing.T, handler http.HandlerFunc) *testServer {
 	t.Cleanup(func() {
 		s.Close()
 		if err := <-served; !errors.Is(err, http.ErrServerClosed) {
-			t.Errorf("ServeTLS returned %v", err)
+			t.Errorf("ServeTLS returned %v, want ErrServerClosed", err)
 		}
 	})
 	return s
@@ -76,7 +76,7 @@ func awaitGoAway(t *testing.T, frames *http2.Framer) http2.ErrCode {
 	for {
 		frame, err := frames.ReadFrame()
 		if err != nil {
-			t.Fatalf("no GOAWAY: %v", err)
+			t.Fatalf("reading frames until GOAWAY failed: %v", err)
 		}
 		if goAway, ok := frame.(*http2.GoAwayFrame); ok {
 			return goAway.ErrCode
@@ -101,7 +101,7 @@ func TestServeTLSMetersEachRequest(t *testing.T) {
 		io.Copy(io.Discard, r.Body)
 		stream.Watch(func(received int64) {
 			if received != r.ContentLength {
-				t.Errorf("counted %d of %d bytes", received, r.ContentLength)
+				t.Errorf("counted %d body bytes, want %d", received, r.ContentLength)
 			}
 		})
 	})
@@ -127,12 +127,12 @@ func TestShutdownSendsGoAway(t *testing.T) {
 	stopped := make(chan error, 1)
 	go func() { stopped <- s.Shutdown(t.Context()) }()
 	if code := awaitGoAway(t, frames); code != http2.ErrCodeNo {
-		t.Errorf("GOAWAY has the code %v", code)
+		t.Errorf("GOAWAY code = %v, want NO_ERROR", code)
 	}
 
 	conn.Close()
 	if err := <-stopped; err != nil {
-		t.Error(err)
+		t.Errorf("Shutdown failed: %v", err)
 	}
 
 	states = append(states, <-s.states)
@@ -146,7 +146,7 @@ func TestProhibitedCipherSuiteIsRefused(t *testing.T) {
 	conn := startServer(t, http.NotFound).dial(t, tls.TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA)
 
 	if code := awaitGoAway(t, http2.NewFramer(conn, conn)); code != http2.ErrCodeInadequateSecurity {
-		t.Errorf("GOAWAY has the code %v", code)
+		t.Errorf("GOAWAY code = %v, want INADEQUATE_SECURITY", code)
 	}
 }
 
@@ -156,6 +156,6 @@ func TestHTTP1IsRefusedAfterNegotiatingHTTP2(t *testing.T) {
 	io.WriteString(conn, "GET / HTTP/1.1\r\nHost: example.com\r\n\r\n")
 
 	if response, err := io.ReadAll(conn); len(response) > 0 || err != nil {
-		t.Errorf("got %q and %v, want a closed connection", response, err)
+		t.Errorf("response = %q, %v; want the connection closed without a response", response, err)
 	}
 }

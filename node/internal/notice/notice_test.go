@@ -106,7 +106,7 @@ func TestNotices(t *testing.T) {
 
 			got := notice.All(t.Context(), config, keyring.NewSnapshot(revision.Revision{}, contents), now)
 			if len(got) != min(len(tc.want), 1) || !strings.Contains(fmt.Sprint(got), tc.want) {
-				t.Errorf("got %q, want %q", got, tc.want)
+				t.Errorf("notices = %q, want one that contains %q (none if that is empty)", got, tc.want)
 			}
 		})
 	}

@@ -90,7 +90,7 @@ func TestMetadataIsOnlyForMCPRoutes(t *testing.T) {
 		}
 
 		if got := w.Body.String(); !strings.Contains(got, want) || want == "" && got != "" {
-			t.Errorf("%s: %s, want %q", address, got, want)
+			t.Errorf("GET %s: body = %s, want it to contain %q (no body if that is empty)", address, got, want)
 		}
 	}
 }
@@ -110,7 +110,7 @@ func TestRegistration(t *testing.T) {
 		w := httptest.NewRecorder()
 		_ = oauth.Register(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(body)), c, host)
 		if got := fmt.Sprint(w.Code, " ", w.Body); !strings.HasPrefix(got, want) {
-			t.Errorf("%.80s: %s, want %s", body, got, want)
+			t.Errorf("Register(%.80s): response = %s, want prefix %s", body, got, want)
 		}
 	}
 }
@@ -123,7 +123,8 @@ func TestRegistrationGivesASecretUnlessTheClientWantsNone(t *testing.T) {
 			`"],"token_endpoint_auth_method":"`+method+`"}`)), configuration(t, "client.example"), host)
 		if got := w.Body.String(); err != nil || strings.Contains(got, `"client_secret":"`) != want ||
 			strings.Contains(got, `"client_secret_expires_at":0`) != want {
-			t.Errorf("%q: %s, %v", method, got, err)
+			t.Errorf("Register with auth method %q: got response %s and error %v, want no error and a non-expiring secret = %v",
+				method, got, err, want)
 		}
 	}
 }
@@ -184,7 +185,7 @@ func TestAuthorizationRequests(t *testing.T) {
 		}
 
 		if !strings.HasPrefix(got, want) {
-			t.Errorf("%.80s: %s, want %s", change, got, want)
+			t.Errorf("authorization request with %.80s: result = %s, want prefix %s", change, got, want)
 		}
 	}
 }
@@ -237,7 +238,7 @@ func TestMetadataDocuments(t *testing.T) {
 
 		shown, err := r.Verify(t.Context(), client)
 		if got := fmt.Sprintf("name: %s. %v", shown, err); !strings.Contains(got, test.want) {
-			t.Errorf("%s: %s, want %s", name, got, test.want)
+			t.Errorf("Verify of the document %q: result = %s, want it to contain %s", name, got, test.want)
 		}
 	}
 }
@@ -261,7 +262,8 @@ func TestAMetadataDocumentHasFiveSeconds(t *testing.T) {
 		began := time.Now()
 		if _, err := r.Verify(t.Context(), &http.Client{Transport: silent{}}); err == nil ||
 			time.Since(began) != 5*time.Second {
-			t.Errorf("after %s: %v", time.Since(began), err)
+			t.Errorf("Verify with a hanging server returned after %s with error %v, want an error after 5s",
+				time.Since(began), err)
 		}
 	})
 }
@@ -316,7 +318,8 @@ func TestTokenRequests(t *testing.T) {
 	} {
 		r, refusal := parseToken(c, with(form, change).Encode())
 		if refusal == nil && (want != "" || r.Name() != "http://127.0.0.1/back") || refusal != nil && refusal.Code != want {
-			t.Errorf("%.80s: %v, want %q", change, refusal, want)
+			t.Errorf("token request with %.80s: got OAuth error %v, want error code %q (if empty, success for the client http://127.0.0.1/back)",
+				change, refusal, want)
 		}
 	}
 }
@@ -334,7 +337,7 @@ func FuzzRequests(f *testing.F) {
 		w := httptest.NewRecorder()
 		_ = oauth.Register(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(text)), c, host)
 		if !json.Valid(w.Body.Bytes()) {
-			t.Fatalf("registration: %s", w.Body)
+			t.Fatalf("registration response = %s, want valid JSON", w.Body)
 		}
 
 		query, _ := url.ParseQuery(text)
@@ -345,7 +348,7 @@ func FuzzRequests(f *testing.F) {
 
 		to, err := url.Parse(r.Allowed("", "C"))
 		if err != nil || to.Hostname() != "localhost" && to.Hostname() != "127.0.0.1" && to.Hostname() != "::1" {
-			t.Fatalf("redirects to %s: %v", to, err)
+			t.Fatalf("redirect target = %s (parse error %v), want a loopback address", to, err)
 		}
 	})
 }

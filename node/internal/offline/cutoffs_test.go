@@ -31,13 +31,14 @@ func TestDroppedCutoffsStillApply(t *testing.T) {
 
 		record := state.PutSignInCutoffs(shard)
 		if len(shard.Entries) > min(maxShardEntries, int(entryLife/step)+1) || len(record.Value) > 5<<10 {
-			t.Errorf("%s: %d entries in %d bytes", name, len(shard.Entries), len(record.Value))
+			t.Errorf("%s: the shard has %d entries in %d bytes, want only unexpired entries, at most maxShardEntries, in at most 5 KiB",
+				name, len(shard.Entries), len(record.Value))
 		}
 
 		view := viewOf(record)
 		for _, c := range added {
 			if StatusOf(view, c.Name, c.CheckedUntil) != Outdated || StatusOf(view, c.Name, now) != Current {
-				t.Fatalf("%s: %+v must apply to older tokens, and only to those", name, c)
+				t.Fatalf("%s: cutoff %+v must make older tokens Outdated and leave newer tokens Current", name, c)
 			}
 		}
 	}
@@ -47,6 +48,6 @@ func TestDamagedShardFailsClosed(t *testing.T) {
 	t.Parallel()
 	view := viewOf(store.Entry{Key: state.PrefixSignInCutoff + Cutoff{Name: "S1"}.Shard(), Value: []byte{0xff}})
 	if got := StatusOf(view, "S1", time.Now()); got != Outdated {
-		t.Errorf("status %d", got)
+		t.Errorf("status with a damaged shard = %d, want Outdated", got)
 	}
 }

@@ -129,7 +129,7 @@ func (p *proxy) signIn(id string) error {
 func (p *proxy) signOut(id string, want outbox.Result) {
 	p.t.Helper()
 	if got := p.SignOut(p.t.Context(), id, "dev/ana", secret); got != want {
-		p.t.Errorf("sign out %s: result %d, want %d", id, got, want)
+		p.t.Errorf("SignOut(%s) = %d, want %d", id, got, want)
 	}
 }
 
@@ -163,13 +163,14 @@ func TestEntriesAreEncryptedAndSurviveRestart(t *testing.T) {
 
 		for _, file := range p.files() {
 			if data, err := os.ReadFile(file); err != nil || bytes.Contains(data, []byte(secret)) {
-				t.Errorf("%s is not encrypted: %v", file, err)
+				t.Errorf("outbox file %s is unreadable or contains the secret in plain text (read error: %v), want it encrypted",
+					file, err)
 			}
 		}
 
 		p.restart()
 		if !p.refuses("b") || p.refuses("forged") {
-			t.Error("after a restart, exactly the verified sign-out must be refused")
+			t.Error("after a restart, want the signed-out session b refused and the session with the forged sign-out accepted")
 		}
 
 		for _, kind := range fault.Kinds() {
@@ -184,7 +185,7 @@ func TestEntriesAreEncryptedAndSurviveRestart(t *testing.T) {
 		p.wantAccepted(1, "in a", "out b", "out c", "consent d", "logout e")
 		p.wantAccepted(0, "out forged")
 		if files := p.files(); len(files) > 0 || p.refuses("b") {
-			t.Errorf("delivered entries remain: %v", files)
+			t.Errorf("files after delivery = %v, want none, and session b no longer refused by the outbox", files)
 		}
 	})
 }
@@ -199,7 +200,7 @@ func TestFullOutboxRefusesOnlySignIns(t *testing.T) {
 		}
 
 		if err := p.signIn("refused"); !errors.Is(err, outbox.ErrFull) {
-			t.Errorf("a sign-in at a full outbox: %v", err)
+			t.Errorf("SignIn with a full outbox: got error %v, want ErrFull", err)
 		}
 		p.signOut("a", outbox.Queued)
 
@@ -239,12 +240,13 @@ func TestRejectedEntriesDoNotBlockOthersAndExpire(t *testing.T) {
 
 			p.runFor(life)
 			if !p.refuses("0") {
-				t.Errorf("%s: dropped within %s", kind, life)
+				t.Errorf("an entry that the leader rejects as %s was dropped within %s, want it still pending", kind, life)
 			}
 
 			p.runFor(10 * time.Minute)
 			if p.refuses("0") {
-				t.Errorf("%s: still pending after %s", kind, life)
+				t.Errorf("an entry that the leader rejects as %s is still pending 10 minutes after its lifetime of %s, want it dropped",
+					kind, life)
 			}
 		})
 	}
@@ -260,7 +262,7 @@ func TestDamagedFilesDoNotAffectOthers(t *testing.T) {
 
 		p.restart()
 		if files := p.files(); len(files) != 1 || !p.refuses("intact") {
-			t.Errorf("want only the intact entry, have %v", files)
+			t.Errorf("files after a restart = %v, want only the intact entry, with its session still refused", files)
 		}
 	})
 }
@@ -276,11 +278,11 @@ func TestFailingDisk(t *testing.T) {
 
 		p.leader.answer(errNoLeader)
 		if p.signIn("lost") == nil {
-			t.Error("accepted a sign-in without a disk and a leader")
+			t.Error("SignIn succeeded with neither a disk nor a leader, want an error")
 		}
 		p.signOut("a", outbox.Unsaved)
 		if !p.refuses("a") {
-			t.Error("an unsaved sign-out is not refused")
+			t.Error("a session whose sign-out could not be saved is accepted, want it refused")
 		}
 
 		p.must(os.Mkdir(p.cfg.Dir, 0o700))
@@ -315,7 +317,7 @@ func TestUsersDisconnectOnlyTheirOwnClients(t *testing.T) {
 
 		p.EndConsent(t.Context(), &iapmeshv1.EndConsentRequest{Subject: "dev/ana", Id: s.Consent}, false)
 		if p.Check(s) == nil || p.refuses(s.ID) {
-			t.Error("want the client refused, and its user still signed in")
+			t.Error("after the user ended the consent, want the MCP client refused and the user's own session still accepted")
 		}
 	})
 }
@@ -336,7 +338,7 @@ func TestCheckDoesNotAllocate(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		s := &session.Session{ID: sessionid.Next("")}
 		if n := testing.AllocsPerRun(100, func() { _ = p.Check(s) }); n > 0 {
-			t.Errorf("%g allocations for each request", n)
+			t.Errorf("Check makes %g allocations per request, want 0", n)
 		}
 	})
 }
@@ -351,12 +353,12 @@ func TestWarnsOnlyAboutEntryThatKeepsWaiting(t *testing.T) {
 
 		p.runFor(30 * time.Second)
 		if strings.Contains(log.String(), warning) {
-			t.Errorf("a warning within 30s:\n%s", &log)
+			t.Errorf("log has a warning about the pending entry within 30s, want none yet:\n%s", &log)
 		}
 
 		p.runFor(3 * time.Minute)
 		if !strings.Contains(log.String(), warning) {
-			t.Errorf("no warning after 3 minutes:\n%s", &log)
+			t.Errorf("log has no warning about the pending entry after 3 minutes, want one:\n%s", &log)
 		}
 	})
 }
@@ -370,7 +372,7 @@ func TestDrainReportsEntriesLeftBehind(t *testing.T) {
 
 		p.runFor(time.Minute)
 		if !strings.Contains(log.String(), "entries=1") {
-			t.Errorf("logged errors: %q", log.String())
+			t.Errorf("error log = %q, want it to report entries=1", log.String())
 		}
 	})
 }

@@ -80,7 +80,7 @@ func withPeer(t *testing.T, test func(*testing.T, *peer)) {
 			p.pool.Close()
 			advance(time.Minute)
 			if n := p.reserved.Load() + p.charged.Load(); n != 0 {
-				t.Errorf("%d bytes are still reserved", n)
+				t.Errorf("%d bytes are still reserved or charged after Close, want 0", n)
 			}
 			close(p.severed)
 			s.Close()

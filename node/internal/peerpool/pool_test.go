@@ -45,7 +45,7 @@ func TestWindowGrowsOnlyForFastDownloadsWithinBudget(t *testing.T) {
 				advance(time.Second)
 
 				if unread := p.sent.Load() - 4*mib; unread > tc.want || unread < tc.want-mib/8 {
-					t.Errorf("%d bytes wait for the stalled client, want %d", unread, tc.want)
+					t.Errorf("%d bytes are buffered for the stalled client, want about %d", unread, tc.want)
 				}
 				if got := p.reserved.Load() - before; got != tc.want-mib {
 					t.Errorf("%d bytes are reserved, want %d", got, tc.want-mib)
@@ -78,7 +78,7 @@ func TestWindowGrowsForTheRightStreamOfASharedConnection(t *testing.T) {
 			began := time.Now()
 			p.read(res, 5*mib)
 			if took := time.Since(began); took > 0 {
-				t.Errorf("waited %s for data that fits into the window", took)
+				t.Errorf("reading data that fits into the flow-control window took %s, want no wait", took)
 			}
 			res.Body.Close()
 		}
@@ -120,13 +120,13 @@ func TestDownloadsGetTheirOwnConnections(t *testing.T) {
 					used[res.Header.Get("Conn")] = true
 				}
 				if len(used) != 8 {
-					t.Errorf("8 downloads use %d connections", len(used))
+					t.Errorf("8 downloads use %d connections, want 8", len(used))
 				}
 
 				advance(2 * p.rtt)
 				for _, res := range p.together(20, "/") {
 					if used[res.Header.Get("Conn")] {
-						t.Fatal("a small request queues behind a download")
+						t.Fatal("a small request shares a connection with a download, want a separate connection")
 					}
 				}
 			})
@@ -143,7 +143,7 @@ func TestSmallRequestsDoNotWaitForExtraConnections(t *testing.T) {
 		began := time.Now()
 		p.together(60, "/")
 		if took := time.Since(began); took != p.rtt {
-			t.Errorf("took %s", took)
+			t.Errorf("60 concurrent small requests took %s, want one round trip (%v)", took, p.rtt)
 		}
 	})
 }
@@ -155,7 +155,7 @@ func TestSmallRequestsAvoidAPausedDownload(t *testing.T) {
 		advance(10 * time.Second)
 
 		if p.inOneRoundTrip("app", p.request("/")) == download.Header.Get("Conn") {
-			t.Error("the request shares the download's connection")
+			t.Error("the small request shares the paused download's connection, want another connection")
 		}
 	})
 }
@@ -168,13 +168,13 @@ func TestRepeatedTransfersReuseTheWarmConnection(t *testing.T) {
 		download.Body.Close()
 		other.Body.Close()
 		if p.inOneRoundTrip("app", p.request("/endless")) != download.Header.Get("Conn") {
-			t.Error("the second download uses another connection")
+			t.Error("the second download uses another connection, want it to reuse the first download's")
 		}
 
 		upload := p.send("app", p.post("/", "text/plain", mib))
 		p.get("/tunnel")
 		if p.inOneRoundTrip("app", p.post("/", "text/plain", mib)) != upload.Header.Get("Conn") {
-			t.Error("the second upload uses another connection")
+			t.Error("the second upload uses another connection, want it to reuse the first upload's")
 		}
 	})
 }
@@ -215,7 +215,7 @@ func TestTunnelsOpenInOneRoundTrip(t *testing.T) {
 		p.read(tunnel, mib)
 
 		if n := p.served.Load(); n != 41 {
-			t.Errorf("41 requests were served %d times", n)
+			t.Errorf("the peer served %d requests, want 41 (each request once)", n)
 		}
 	})
 }
@@ -239,7 +239,8 @@ func TestTunnelRedialsInsteadOfUsingAnEndedSpare(t *testing.T) {
 				began := time.Now()
 				p.get("/tunnel")
 				if took, n := time.Since(began), p.served.Load(); took < 3*p.rtt || n != 1 {
-					t.Errorf("served %d times in %s, want once after a dial", n, took)
+					t.Errorf("the tunnel request was served %d times in %s, want once, after a new dial (at least 3 round trips)",
+						n, took)
 				}
 			})
 		})
@@ -254,7 +255,7 @@ func TestSparesOfAVanishedPeerAreDropped(t *testing.T) {
 			began := time.Now()
 			_, err := p.pool.For("app").RoundTrip(p.request("/tunnel"))
 			if took := time.Since(began); !errors.Is(err, errUnreachable) || took > 4*time.Second {
-				p.t.Errorf("after %s: %v, want the error of a dial", took, err)
+				p.t.Errorf("the first tunnel request returned after %s with error %v, want the dial error within 4s", took, err)
 			}
 		},
 	} {
@@ -265,7 +266,7 @@ func TestSparesOfAVanishedPeerAreDropped(t *testing.T) {
 				notice(p)
 
 				if _, err := p.pool.For("app").RoundTrip(p.request("/tunnel")); !errors.Is(err, errUnreachable) {
-					t.Errorf("got %v, want the error of a dial", err)
+					t.Errorf("tunnel request to a vanished peer: got error %v, want the dial error", err)
 				}
 			})
 		})
@@ -277,7 +278,7 @@ func TestExtraConnectionsEndWithTheTraffic(t *testing.T) {
 		expect := func(when string, want int64) {
 			t.Helper()
 			if got := p.open.Load(); got != want {
-				t.Errorf("%d connections %s, want %d", got, when, want)
+				t.Errorf("%d connections are open %s, want %d", got, when, want)
 			}
 		}
 
@@ -288,7 +289,7 @@ func TestExtraConnectionsEndWithTheTraffic(t *testing.T) {
 		advance(10 * time.Minute)
 		expect("after ten minutes", 0)
 		if n := p.dials.Load(); n != 13 {
-			t.Errorf("%d dials, want 13", n)
+			t.Errorf("dial count = %d, want 13", n)
 		}
 
 		p.largeMesh = true
@@ -324,7 +325,7 @@ func TestSmallRequestsOpenNoExtraConnections(t *testing.T) {
 				p.together(20, "/")
 
 				if n := p.dials.Load(); n != 1 {
-					t.Errorf("%d dials, want 1", n)
+					t.Errorf("dial count = %d, want 1", n)
 				}
 			})
 		})
@@ -338,7 +339,7 @@ func TestUpgradeWithSideEffectsIsNotSentToAVanishedPeer(t *testing.T) {
 
 		r := p.request("/tunnel").WithContext(context.WithValue(t.Context(), execKey{}, true))
 		if _, err := p.pool.For("app").RoundTrip(r); !errors.Is(err, errUnreachable) {
-			t.Errorf("got %v, want the error of a dial", err)
+			t.Errorf("upgrade with side effects to a vanished peer: got error %v, want the dial error", err)
 		}
 	})
 }
@@ -353,7 +354,7 @@ func TestUploadWaitsForASlowPeerButNotForAVanishedOne(t *testing.T) {
 		defer cancel()
 		_, err := p.pool.For("app").RoundTrip(p.post("/", "text/plain", 5).WithContext(ctx))
 		if err == nil || ctx.Err() != nil || errors.Is(err, errUnreachable) {
-			t.Errorf("got %v, want a closed connection without a second attempt", err)
+			t.Errorf("upload to a vanished peer: got error %v, want a closed connection within 30s and no second dial", err)
 		}
 	})
 }
@@ -394,7 +395,7 @@ func TestUnreadResponseBytesAreCharged(t *testing.T) {
 		third := p.get("/endless")
 		expect("after a third download was shed", 2*mib)
 		if _, err := third.Body.Read(make([]byte, 1)); !errors.Is(err, peerpool.ErrShed) {
-			t.Errorf("the third download got %v, want ErrShed", err)
+			t.Errorf("reading the third download: got error %v, want ErrShed", err)
 		}
 
 		for _, res := range downloads {

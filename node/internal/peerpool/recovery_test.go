@@ -66,7 +66,8 @@ func (p *peer) try(kind requestKind) error {
 
 	if res.StatusCode != http.StatusSwitchingProtocols {
 		if echo, err := io.ReadAll(res.Body); err != nil || !bytes.Equal(echo, body) {
-			p.t.Errorf("%s: the body changed (%d of %d bytes, %v)", kind.name, len(echo), len(body), err)
+			p.t.Errorf("%s: the echoed body differs from the request body (got %d bytes, sent %d, read error %v)",
+				kind.name, len(echo), len(body), err)
 		}
 	}
 	return nil
@@ -122,7 +123,8 @@ func TestRequestOnDeadConnectionIsServedOnce(t *testing.T) {
 						began := time.Now()
 						err := p.try(kind)
 						if took := time.Since(began); err != nil || !kind.onLane && took > 4*time.Second {
-							t.Errorf("after %s: %v", took, err)
+							t.Errorf("the request returned after %s with error %v, want success (within 4s unless it uses an HTTP/2 lane)",
+								took, err)
 						}
 						p.expectServedOnce()
 					})
@@ -175,7 +177,7 @@ func TestExecThatArrivedDoesNotFailOver(t *testing.T) {
 		p.sever()
 
 		if err := <-result; !errors.Is(err, peerpool.ErrUnconfirmed) {
-			t.Errorf("got %v, want ErrUnconfirmed", err)
+			t.Errorf("exec request on a severed connection: got error %v, want ErrUnconfirmed", err)
 		}
 		p.expectServedOnce()
 	})
@@ -222,7 +224,8 @@ func TestBurstOnDeadLanesIsRetried(t *testing.T) {
 
 				advance(time.Minute)
 				if served, err := p.served.Load(), cmp.Or(errs...); served != requests || err != nil {
-					t.Errorf("%d requests were served %d times: %v", requests, served, err)
+					t.Errorf("sent %d requests, and the peer served %d (first error: %v), want each served once without error",
+						requests, served, err)
 				}
 			})
 		})
@@ -253,7 +256,7 @@ func TestRetryDoesNotWaitForPausedClient(t *testing.T) {
 					}()
 
 					if echo, _ := io.ReadAll(p.send("app", r).Body); string(echo) != "first, second" {
-						t.Errorf("the peer received %q", echo)
+						t.Errorf("echoed body = %q, want \"first, second\"", echo)
 					}
 				})
 			})
@@ -276,7 +279,7 @@ func TestDialErrorOnlyWithUnreadBody(t *testing.T) {
 				advance(tc.silence)
 
 				if err := p.try(tc.kind); !errors.Is(err, errUnreachable) {
-					t.Errorf("got %v, want the error of a dial", err)
+					t.Errorf("request to a silent peer: got error %v, want the dial error", err)
 				}
 			})
 		})
@@ -291,7 +294,7 @@ func TestDialErrorOnlyWithUnreadBody(t *testing.T) {
 
 			err := p.try(chunkedPost)
 			if errors.Is(err, errUnreachable) || !strings.Contains(fmt.Sprint(err), errUnreachable.Error()) {
-				t.Errorf("got %v, want only the text of the dial error", err)
+				t.Errorf("failed retry: got error %v, want one that quotes the dial error but does not wrap it", err)
 			}
 		})
 	})
@@ -312,7 +315,7 @@ func TestBrokenClientBodyKeepsOtherConnections(t *testing.T) {
 			r := p.post("/", contentType, 0)
 			r.Body = io.NopCloser(iotest.ErrReader(io.ErrUnexpectedEOF))
 			if _, err := p.pool.For("app").RoundTrip(r); err == nil {
-				t.Error("a broken body was accepted")
+				t.Error("RoundTrip succeeded although reading the request body failed, want an error")
 			}
 			p.inOneRoundTrip("app", p.request("/tunnel"))
 		}
@@ -345,10 +348,10 @@ func TestShortOutageFailsNoRequest(t *testing.T) {
 
 				stillOpen := time.AfterFunc(time.Second, func() { stream.Body.Close() })
 				if _, err := stream.Body.Read(make([]byte, 1)); stillOpen.Stop() {
-					t.Errorf("the quiet stream ended: %v", err)
+					t.Errorf("the idle stream ended with %v, want it to survive the outage", err)
 				}
 				if got, want := int(p.served.Load()), 4+len(requestKinds); got != want {
-					t.Errorf("%d requests were served %d times", want, got)
+					t.Errorf("the peer served %d requests, want %d (each request once)", got, want)
 				}
 			})
 		})

@@ -85,7 +85,7 @@ func TestPublicMeansAllowedForEveryAnonymousClient(t *testing.T) {
 			config := compile(tc.rules)
 			checker, route := public.NewChecker(config), config.Route("site")
 			if tc.protected != "" && name != "page of another route" && checker.Always(route) {
-				t.Error("the whole route counts as public")
+				t.Error("Always = true, want false for a route with protected paths")
 			}
 
 			for want, paths := range map[bool]string{true: tc.public, false: tc.protected} {
@@ -93,10 +93,10 @@ func TestPublicMeansAllowedForEveryAnonymousClient(t *testing.T) {
 					r := policy.Request{Principal: identity.Identity{Subject: "okta/ana", AMR: []string{"mfa"}}, Method: "GET",
 						Host: "site.example.com", Path: path, SourceIP: netip.MustParseAddr("10.0.0.1"), Region: "eu", Now: time.Now()}
 					if d := config.Decide(route, r, nil); !d.Allow {
-						t.Fatalf("the user does not get %s: %s", path, d.Reason)
+						t.Fatalf("the signed-in user is denied %s (%s), want access", path, d.Reason)
 					}
 					if got := checker.Allows(route, r, regions); got != want {
-						t.Errorf("%s is public: %v, want %v", path, got, want)
+						t.Errorf("Allows(%s) = %v, want %v", path, got, want)
 					}
 				}
 			}
@@ -110,6 +110,6 @@ func TestProtectedRouteCostsNoAllocation(t *testing.T) {
 	checker, route := public.NewChecker(config), config.Route("site")
 
 	if n := testing.AllocsPerRun(10, func() { checker.Never(route) }); n != 0 || !checker.Never(route) {
-		t.Errorf("%v allocations, never public: %v", n, checker.Never(route))
+		t.Errorf("Never made %v allocations and returned %v, want 0 allocations and true", n, checker.Never(route))
 	}
 }

@@ -25,7 +25,7 @@ func TestARepeatedMessageIsWrittenOnceAMinute(t *testing.T) {
 
 		if lines := strings.Count(out.String(), "\n"); lines != 3 ||
 			strings.Count(out.String(), "repeated=59") != 2 {
-			t.Errorf("two minutes of failures log %d lines:\n%s", lines, &out)
+			t.Errorf("two minutes of failures logged %d lines, want 3, two of them with repeated=59:\n%s", lines, &out)
 		}
 
 		out.Reset()
@@ -52,7 +52,7 @@ func TestAStrangerCannotFillTheLog(t *testing.T) {
 		}
 
 		if lines := strings.Count(out.String(), "\n"); lines > 201 {
-			t.Errorf("%d lines at once", lines)
+			t.Errorf("10,000 distinct messages logged %d lines, want at most 201", lines)
 		}
 	})
 }

@@ -17,13 +17,13 @@ func item(n int) ranked.Item[int] { return ranked.Item[int]{Rank: uint64(n / 7),
 func check(t *testing.T, set *ranked.Set[int], want []int) {
 	t.Helper()
 	if got := slices.Collect(set.All()); !slices.Equal(got, want) || set.Len() != len(want) {
-		t.Fatalf("got %d values %v, want %v", set.Len(), got, want)
+		t.Fatalf("the set has Len %d and values %v, want values %v", set.Len(), got, want)
 	}
 
 	for n := 1; n <= values; n++ {
 		i, present := slices.BinarySearch(want, n)
 		if got := set.Get(item(n)); (got == n) != present {
-			t.Fatalf("Get(%d) = %d", n, got)
+			t.Fatalf("Get(%d) = %d, want the value only if it is in the set (in the set: %v)", n, got, present)
 		}
 
 		var next []int
@@ -34,7 +34,7 @@ func check(t *testing.T, set *ranked.Set[int], want []int) {
 			}
 		}
 		if !slices.Equal(next, want[i:min(i+2, len(want))]) {
-			t.Fatalf("From(%d) begins with %v", n, next)
+			t.Fatalf("From(%d) begins with %v, want the first two values of the set that are not smaller", n, next)
 		}
 	}
 }
@@ -73,7 +73,7 @@ func TestSetAndItsClonesMatchAMap(t *testing.T) {
 func TestDistinctRanksNeedNoComparisonOfValues(t *testing.T) {
 	t.Parallel()
 	set := ranked.New(func(a, b int) int {
-		t.Fatalf("compared %d with %d", a, b)
+		t.Fatalf("the comparison function was called with %d and %d, want no calls for distinct ranks", a, b)
 		return 0
 	})
 
@@ -85,7 +85,7 @@ func TestDistinctRanksNeedNoComparisonOfValues(t *testing.T) {
 	set.Add(batch[values/2:]...)
 
 	if got := slices.Collect(set.All()); len(got) != values || !slices.IsSorted(got) {
-		t.Errorf("got %v", got)
+		t.Errorf("values = %v, want all 2000 in ascending order", got)
 	}
 }
 

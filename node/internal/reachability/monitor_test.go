@@ -260,7 +260,8 @@ func checkScenario(t *testing.T, sc scenario, etcd, drop bool) {
 		for _, after := range []time.Duration{faultBegins + time.Minute, 5 * time.Minute} {
 			time.Sleep(after)
 			if _, got := s.state(); got != want {
-				t.Fatalf("leaders %q after %s, want %q", got, time.Since(s.began)-faultBegins, want)
+				t.Fatalf("sequence of leaders = %q at %s after the fault began, want %q",
+					got, time.Since(s.began)-faultBegins, want)
 			}
 		}
 
@@ -274,7 +275,7 @@ func checkScenario(t *testing.T, sc scenario, etcd, drop bool) {
 			warned += w.Subject
 		}
 		if warned != sc.warned {
-			t.Errorf("warnings about %q, want %q", warned, sc.warned)
+			t.Errorf("the leader warns about nodes %q, want %q", warned, sc.warned)
 		}
 	})
 }
@@ -290,7 +291,7 @@ func TestReelectedNodeHandsOverAgainUpToALimit(t *testing.T) {
 		}
 
 		if _, got := s.state(); got != "abababa" {
-			t.Errorf("leaders %q, want three handovers in five minutes", got)
+			t.Errorf("sequence of leaders = %q, want \"abababa\" (three handovers in five minutes)", got)
 		}
 	})
 }
@@ -308,7 +309,7 @@ func TestAbstainingNodeLeadsIfNobodyElseDoes(t *testing.T) {
 		time.Sleep(5 * time.Second)
 
 		if _, got := s.state(); got != "aa" {
-			t.Errorf("leaders %q, want a second term of a", got)
+			t.Errorf("sequence of leaders = %q, want \"aa\" (a second term for node a)", got)
 		}
 	})
 }
@@ -321,7 +322,7 @@ func TestOnlyControlNodesMayRequestProbes(t *testing.T) {
 		_, err := s.prober("1", "2").ProbeControlNodes(t.Context(), nil)
 
 		if !fault.Is(err, fault.Denied) {
-			t.Errorf("error %v, want Denied", err)
+			t.Errorf("ProbeControlNodes called by a proxy: got error %v, want Denied", err)
 		}
 	})
 }

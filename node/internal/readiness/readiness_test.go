@@ -22,13 +22,13 @@ func TestOnlyTheNamedServiceFollowsReadiness(t *testing.T) {
 		for service, want := range map[string]string{"": "SERVING", "readiness": current} {
 			checked := must.Get(server.Check(t.Context(), &healthv1.HealthCheckRequest{Service: service}))
 			if checked.Status.String() != want || listed[service].GetStatus().String() != want {
-				t.Errorf("%q: Check says %v and List says %v, want %s", service, checked, listed[service], want)
+				t.Errorf("service %q: Check = %v and List = %v, want %s from both", service, checked, listed[service], want)
 			}
 		}
 	}
 
 	_, err := server.Check(t.Context(), &healthv1.HealthCheckRequest{Service: "other"})
 	if status.Code(err) != codes.NotFound {
-		t.Errorf("an unknown service: %v", err)
+		t.Errorf("Check of an unknown service: got error %v, want NotFound", err)
 	}
 }

@@ -39,7 +39,7 @@ func TestNewLeaderGivesReceiptsAFullLifetime(t *testing.T) {
 	} {
 		got := expiry.Due(receipts(step.stored, 1), revision(step.stored), step.term, start.Add(step.after))
 		if !slices.Equal(got, step.want) {
-			t.Errorf("after %s: %v are due, want %v", step.after, got, step.want)
+			t.Errorf("receipts due after %s = %v, want %v", step.after, got, step.want)
 		}
 	}
 }
@@ -54,7 +54,7 @@ func TestOldestReceiptsMakeRoom(t *testing.T) {
 	} {
 		due := new(receipt.Expiry).Due(receipts(tc.count, tc.size), revision(tc.count), 1, time.Now())
 		if tc.count-len(due) != tc.left || len(due) > 0 && due[0] != "1" {
-			t.Errorf("%s: %d are left, want the newest %d", name, tc.count-len(due), tc.left)
+			t.Errorf("%s: %d receipts remain, want the newest %d", name, tc.count-len(due), tc.left)
 		}
 	}
 }

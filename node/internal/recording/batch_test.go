@@ -42,7 +42,8 @@ func TestOnlyTheBudgetSlowsEvents(t *testing.T) {
 		check := func(what string, wait time.Duration, least int, record func() error) {
 			began, before := time.Now(), p.spent
 			if err := record(); err != nil || time.Since(began) != wait || p.spent-before < least {
-				t.Errorf("%s: took %s and %d bytes, %v", what, time.Since(began), p.spent-before, err)
+				t.Errorf("%s: took %s and spent %d bytes with error %v, want %v, at least %v bytes and no error",
+					what, time.Since(began), p.spent-before, err, wait, least)
 			}
 		}
 
@@ -73,7 +74,8 @@ func TestOnlyTheBudgetSlowsEvents(t *testing.T) {
 		defer stop()
 		spent, syncs := p.spent, len(p.syncs)
 		if err := r.Events(ctx, statement()); err == nil || p.spent != spent || len(p.syncs) != syncs {
-			t.Errorf("an interrupted wait: %v, %d bytes, %d syncs", err, p.spent-spent, len(p.syncs)-syncs)
+			t.Errorf("Events with an interrupted wait: got error %v, %d bytes spent and %d syncs, want an error and no bytes or syncs",
+				err, p.spent-spent, len(p.syncs)-syncs)
 		}
 		check("afterwards", time.Minute, 1, func() error { return r.Event("command", nil) })
 	})

@@ -47,7 +47,7 @@ func (p *permit) Record(events ...gate.Event) error {
 func (p *permit) want(t *testing.T, syncs ...string) {
 	t.Helper()
 	if got, want := strings.Join(p.syncs, "; "), strings.Join(syncs, "; "); got != want {
-		t.Errorf("recorded\n%s, want\n%s", got, want)
+		t.Errorf("recorded events:\n%s\nwant:\n%s", got, want)
 	}
 }
 
@@ -65,11 +65,11 @@ func TestOutputIsCutIntoNumberedPieces(t *testing.T) {
 	r.Close()
 
 	if _, err := out.Write([]byte("late")); err == nil {
-		t.Error("output passes after the end")
+		t.Error("Write after Close succeeded, want an error")
 	}
 	p.want(t, "1 output 2", "2 resize 0", "3 output 8192, 4 output 1808", "5 end 0 true")
 	if string(p.content) != "$ "+long {
-		t.Error("the bytes have changed")
+		t.Error("the recorded content differs from the output that was written")
 	}
 }
 
@@ -95,17 +95,17 @@ func TestOnlyTheBeginningIsKeptWithoutATerminal(t *testing.T) {
 		out := recording.New(p).Output(false)
 		for _, size := range []int{64 << 10, 1, 1 << 20} {
 			if n, err := out.Write(make([]byte, size)); n != size || err != nil {
-				t.Fatal(n, err)
+				t.Fatalf("Write = %d, %v, want %v bytes written and no error", n, err, size)
 			}
 		}
 		if len(p.content) != 64<<10 || len(p.syncs) != 2 || p.syncs[1] != "9 cut 0" {
-			t.Errorf("recorded %q", p.syncs)
+			t.Errorf("recorded output events = %q, want 64 KiB of content, then a second sync with \"9 cut 0\"", p.syncs)
 		}
 
 		p = &permit{ctx: t.Context()}
 		_ = recording.Values(p, recording.NamedValue{Name: "arguments", Data: make([]byte, 1<<20)})
 		if len(p.content) != 64<<10 || !strings.HasSuffix(p.syncs[0], "8 arguments 8192, 9 cut 0 true") {
-			t.Errorf("recorded %q", p.syncs)
+			t.Errorf("recorded argument events = %q, want 64 KiB of content in 8 pieces, then a final cut event", p.syncs)
 		}
 
 		p = &permit{ctx: t.Context()}
@@ -131,13 +131,13 @@ func TestOutputIsSlowed(t *testing.T) {
 
 		// The first 64 KiB after a pause are not delayed. A short write counts as 1 KiB.
 		if got := fmt.Sprint(seconds(1, 64<<10), seconds(1, 1<<20), seconds(1024, 1)); got != "0 3.75 3.75" {
-			t.Errorf("took %s seconds", got)
+			t.Errorf("the three bursts of output took %s seconds, want 0 3.75 3.75", got)
 		}
 
 		revoked := errors.New("revoked")
 		time.AfterFunc(time.Second, func() { cancel(revoked) })
 		if _, err := out.Write(make([]byte, 1<<20)); !errors.Is(err, revoked) {
-			t.Errorf("after access has ended: %v", err)
+			t.Errorf("Write while access is revoked: got error %v, want the revocation error", err)
 		}
 	})
 }
@@ -148,7 +148,7 @@ func TestNothingPassesAfterAMissingRecord(t *testing.T) {
 	out := recording.New(p).Output(true)
 	for range 2 {
 		if n, err := out.Write([]byte("a")); n != 0 || !errors.Is(err, gate.ErrNotRecorded) {
-			t.Errorf("wrote %d, %v", n, err)
+			t.Errorf("Write = %d, %v, want 0 and ErrNotRecorded", n, err)
 		}
 		p.err = nil
 	}

@@ -122,13 +122,13 @@ func TestJoinKeyIsComparedWithTheView(t *testing.T) {
 			View:    func() *state.View { return view }, Now: func() time.Time { return now }}.Plan()
 
 		if (plan.Problem == "") != (tc.want == "") || !strings.Contains(plan.Problem, tc.want) {
-			t.Errorf("%s: got %q, want %q", name, plan.Problem, tc.want)
+			t.Errorf("%s: Problem = %q, want it to contain %q (no problem if that is empty)", name, plan.Problem, tc.want)
 		}
 		if (plan.Attempt != nil) != tc.dryRun {
-			t.Errorf("%s: a dry run is planned: %v", name, !tc.dryRun)
+			t.Errorf("%s: dry run planned = %v, want %v", name, !tc.dryRun, tc.dryRun)
 		}
 		if _, leaked := keyring.FindSecret(plan.Problem); leaked {
-			t.Errorf("%s: the warning quotes the key", name)
+			t.Errorf("%s: the warning contains the secret key, want it left out", name)
 		}
 	}
 }

@@ -123,7 +123,7 @@ func TestLargeFleetSpreadsItsAttempts(t *testing.T) {
 				d.mu.Unlock()
 
 				if len(attempts) != 1 {
-					t.Fatalf("after %s, a node made %d attempts", occasion, len(attempts))
+					t.Fatalf("after %s, a node made %d attempts, want 1", occasion, len(attempts))
 				}
 				perRound[attempts[0].Truncate(round).Unix()]++
 				d.Request()
@@ -131,7 +131,7 @@ func TestLargeFleetSpreadsItsAttempts(t *testing.T) {
 
 			for _, attempts := range perRound {
 				if attempts > mostAtOnce {
-					t.Errorf("after %s, %d of %d nodes made an attempt in one round", occasion, attempts, size)
+					t.Errorf("after %s, %d of %d nodes made an attempt in one round, want at most 100", occasion, attempts, size)
 				}
 			}
 		}

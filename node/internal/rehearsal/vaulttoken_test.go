@@ -61,7 +61,8 @@ func TestVaultToken(t *testing.T) {
 				synctest.Wait()
 				expired, problem := int64(tc.pass) >= expires.Load(), token.Problem()
 				if expired != tc.expired || (problem != "") != tc.warned || failures.Load() != tc.failures {
-					t.Errorf("expired: %v, failures: %d, problem: %q", expired, failures.Load(), problem)
+					t.Errorf("token expired = %v, failures = %d, problem = %q; want expired = %v, failures = %v, a problem = %v",
+						expired, failures.Load(), problem, tc.expired, tc.failures, tc.warned)
 				}
 			})
 		})

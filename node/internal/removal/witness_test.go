@@ -50,7 +50,7 @@ func (f *fixture) request(change func(*iapmeshv1.MembershipStatusRequest)) {
 	change(req)
 
 	if resp := f.Intercept(nil)(f.t.Context(), req, ekm); resp != nil {
-		f.t.Errorf("response = %v, want the witness to leave it to the server", resp)
+		f.t.Errorf("interceptor response = %v, want nil so that the server handles the request", resp)
 	}
 }
 

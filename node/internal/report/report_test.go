@@ -61,7 +61,7 @@ func connect(t *testing.T, old, control bool) *link {
 		},
 		Answered: func(_ time.Time, _ *iapmeshv1.NodeReport, answer *iapmeshv1.ReportResponse) {
 			if answer.Pong == nil {
-				t.Error("a prompt counts as an answer")
+				t.Error("Answered was called for a prompt without a Pong, want calls only for real answers")
 			}
 		},
 	}
@@ -99,11 +99,11 @@ func (l *link) Send(req *iapmeshv1.ReportRequest) error {
 	}
 
 	if size := proto.Size(req); req.Report == nil && size > 40 {
-		l.t.Errorf("a brief report has %d bytes", size)
+		l.t.Errorf("a brief report has %d bytes, want at most 40", size)
 	}
 	got, err := l.expander.Expand(proto.CloneOf(req))
 	if err != nil || !proto.Equal(got, l.describe()) {
-		l.t.Errorf("the leader has %v (%v), and the node %v", got, err, l.describe())
+		l.t.Errorf("the leader expanded the report to %v (error %v), want the node's report %v", got, err, l.describe())
 	} else {
 		got.Version = "shortened by the leader"
 	}
@@ -135,7 +135,7 @@ func (l *link) expect(when string, after time.Duration, whole, brief int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.whole != whole || l.brief != brief {
-		l.t.Errorf("%s: %d whole and %d brief reports, want %d and %d", when, l.whole, l.brief, whole, brief)
+		l.t.Errorf("%s: the node sent %d full and %d brief reports, want %d and %d", when, l.whole, l.brief, whole, brief)
 	}
 	l.whole, l.brief = 0, 0
 }
@@ -192,7 +192,8 @@ func TestAnIdleNodeNoticesThatItsLeaderIsGone(t *testing.T) {
 				l, began := connect(t, false, false), time.Now()
 				l.do(func() { tc.happens(l) })
 				if err := <-l.ended; !tc.is(err) || time.Since(began) != tc.after {
-					t.Errorf("after %v: %v", time.Since(began), err)
+					t.Errorf("Run returned after %v with error %v, want this case's error after %v",
+						time.Since(began), err, tc.after)
 				}
 			})
 		})
@@ -203,6 +204,6 @@ func TestABriefReportNeedsAWholeOneBeforeIt(t *testing.T) {
 	t.Parallel()
 	var e report.Expander
 	if _, err := e.Expand(&iapmeshv1.ReportRequest{Brief: &iapmeshv1.BriefReport{}}); !fault.Is(err, fault.Invalid) {
-		t.Errorf("got %v", err)
+		t.Errorf("Expand of a brief report before any full report: got error %v, want Invalid", err)
 	}
 }

@@ -42,7 +42,7 @@ func submitted(t *testing.T, page string) (fields []string) {
 		case token.Data != "input":
 			others = append(others, token.Data)
 		case len(token.Attr) != 3:
-			t.Fatalf("an input has the attributes %q", token.Attr)
+			t.Fatalf("an input element has the attributes %q, want exactly 3", token.Attr)
 		default:
 			for _, attribute := range token.Attr[1:] {
 				fields = append(fields, strings.ReplaceAll(attribute.Val, "\n", "\r\n"))
@@ -52,7 +52,7 @@ func submitted(t *testing.T, page string) (fields []string) {
 
 	got := strings.Join(others, " ")
 	if got != "html head meta title style body main div h1 form button script" {
-		t.Errorf("the page has the elements %s", got)
+		t.Errorf("page elements = %s, want html head meta title style body main div h1 form button script", got)
 	}
 	return fields
 }
@@ -65,7 +65,7 @@ func decoded(t *testing.T, body string) (fields []string) {
 		for _, text := range []string{name, value} {
 			text, err := url.QueryUnescape(text)
 			if err != nil {
-				t.Fatalf("accepted an invalid form: %v", err)
+				t.Fatalf("Read accepted a form that the standard library cannot decode: %v", err)
 			}
 			fields = append(fields, text)
 		}
@@ -112,7 +112,7 @@ func TestFormIsPostedUnchanged(t *testing.T) {
 	for _, body := range bodies {
 		form, err := repost.Read(post(body))
 		if err != nil {
-			t.Fatalf("%.50s: %v", body, err)
+			t.Fatalf("Read(%.50s): got error %v, want success", body, err)
 		}
 		checkUnchanged(t, body, form)
 	}
@@ -166,7 +166,7 @@ func TestReadRefuses(t *testing.T) {
 			tc.change(r)
 		}
 		if _, err := repost.Read(r); !errors.Is(err, tc.want) {
-			t.Errorf("%s: %v, want %v", name, err, tc.want)
+			t.Errorf("%s: Read returned error %v, want %v", name, err, tc.want)
 		}
 	}
 }
@@ -180,7 +180,7 @@ func TestPageIsASCII(t *testing.T) {
 		t.Fatal(err)
 	}
 	if page := pageOf(form).Body.String(); len(page) != utf8.RuneCountInString(page) {
-		t.Error("the page has characters outside of ASCII")
+		t.Error("the page contains non-ASCII characters, want only ASCII")
 	}
 }
 
@@ -206,7 +206,7 @@ func TestBudget(t *testing.T) {
 		t.Errorf("one source holds %d forms of 1 MiB, want 7", got)
 	}
 	if got := fill(first.Next()); got != 0 {
-		t.Errorf("another address of its network holds %d more", got)
+		t.Errorf("another address in the same network reserved %d more forms, want 0", got)
 	}
 
 	for i := range byte(20) {

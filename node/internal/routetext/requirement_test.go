@@ -28,7 +28,7 @@ func TestRequirementDescribesOnlyWholePolicies(t *testing.T) {
 		"no condition":      {},
 	} {
 		if got := routetext.Requirement(tc.conditions); got != tc.want {
-			t.Errorf("%s: got %q, want %q", name, got, tc.want)
+			t.Errorf("%s: Requirement = %q, want %q", name, got, tc.want)
 		}
 	}
 }

@@ -31,7 +31,7 @@ func TestFilter(t *testing.T) {
 		`text="ana"`:                &iapmeshv1.QueryRequest{Text: strings.Repeat("\t", 200) + "ana"},
 	} {
 		if got := Filter(req); got != want {
-			t.Errorf("got %s, want %s", got, want)
+			t.Errorf("Filter = %s, want %s", got, want)
 		}
 	}
 }
@@ -44,7 +44,7 @@ func TestLongValuesDoNotDisplaceOtherFields(t *testing.T) {
 
 	got := Search{Filter: filter}.Record(time.Time{}).Detail["filter"]
 	if !strings.Contains(got, `…" text=ana `) || !strings.HasSuffix(got, ",…+43 first_events=true") {
-		t.Errorf("filter: %s", got)
+		t.Errorf("recorded filter = %s, want the long values truncated, and text and first_events kept", got)
 	}
 }
 
@@ -53,7 +53,7 @@ func TestLateRecordSaysWhenTheSearchBegan(t *testing.T) {
 	s := Search{Time: time.Unix(0, 0)}
 	for delay, want := range map[time.Duration]string{time.Second: "", time.Hour: "1970-01-01T00:00:00Z"} {
 		if got := s.Record(s.Time.Add(delay)).Detail["searched_at"]; got != want {
-			t.Errorf("after %v: got %q, want %q", delay, got, want)
+			t.Errorf("searched_at of a record delayed by %v = %q, want %q", delay, got, want)
 		}
 	}
 }
@@ -85,7 +85,8 @@ func TestMerger(t *testing.T) {
 			return step.err
 		})
 		if wrote != step.writes || !errors.Is(err, step.err) {
-			t.Errorf("%s: wrote %t, error %v", step.name, wrote, err)
+			t.Errorf("%s: Record wrote = %t with error %v, want wrote = %v and error %v",
+				step.name, wrote, err, step.writes, step.err)
 		}
 	}
 }
@@ -133,7 +134,7 @@ func TestQueueIsBoundedAndCountsWhatItDrops(t *testing.T) {
 		q := startQueue(t)
 		q.search("first")
 		if q.written.Load() != 1 {
-			t.Error("the search ran before its record was written")
+			t.Error("Add returned before the search's record was written, want it written first")
 		}
 
 		q.full.Store(true)
@@ -143,22 +144,22 @@ func TestQueueIsBoundedAndCountsWhatItDrops(t *testing.T) {
 		}
 		q.search("dropped")
 		if took := time.Since(began); took > maxDelay {
-			t.Errorf("the searches waited for %v", took)
+			t.Errorf("the searches waited for %v, want at most maxDelay", took)
 		}
 
 		q.full.Store(false)
 		time.Sleep(2 * retryEvery)
 		if written, lost := q.written.Load(), q.lost.Load(); written != 2+maxWaiting || lost != 1 {
-			t.Errorf("%d written, %d lost", written, lost)
+			t.Errorf("%d records written and %d lost, want maxWaiting+2 written and 1 lost", written, lost)
 		}
 
 		q.stop()
 		if log := q.log.String(); strings.Count(log, "filter=delayed") != 1+maxWaiting ||
 			!strings.Contains(log, `not recorded" by=admin/ana action=audit.search filter=dropped`) {
-			t.Errorf("the log lacks searches: %.500s", log)
+			t.Errorf("log = %.500s, want every delayed search and the dropped search listed", log)
 		}
 		if metrics, err := q.metrics.Gather(); err != nil || metrics[0].Metric[0].Counter.GetValue() != 1 {
-			t.Errorf("metrics: %v, %v", metrics, err)
+			t.Errorf("Gather = %v, %v, want the counter of dropped records at 1", metrics, err)
 		}
 	})
 }
@@ -176,7 +177,8 @@ func TestQueueWritesOrCountsRecordsAtShutdown(t *testing.T) {
 			q.full.Store(staysFull)
 			q.stop()
 			if written, lost := q.written.Load(), q.lost.Load(); lost != wantLost || written+lost != 2 {
-				t.Errorf("full=%t: %d written, %d lost", staysFull, written, lost)
+				t.Errorf("spool stays full = %t: %d records written and %d lost, want %v of the 2 lost and the rest written",
+					staysFull, written, lost, wantLost)
 			}
 		})
 	}

@@ -39,7 +39,7 @@ func TestLimitOfOneRoute(t *testing.T) {
 		for round := range 2 {
 			slots := fill(l, route)
 			if len(slots) != c.want {
-				t.Errorf("%s, round %d: %d requests, want %d", name, round, len(slots), c.want)
+				t.Errorf("%s, round %d: %d requests admitted, want %d", name, round, len(slots), c.want)
 			}
 			for _, slot := range slots {
 				slot.Release()
@@ -55,13 +55,13 @@ func TestHangingRoutesLeaveRoomAndStayWithinTheTotal(t *testing.T) {
 	for hanging := range 1000 {
 		admitted := len(fill(l, new(shed.Route)))
 		if hanging <= 20 && admitted < 15 {
-			t.Errorf("beside %d hanging routes, there is room for %d requests", hanging, admitted)
+			t.Errorf("with %d hanging routes, a new route was admitted %d requests, want at least 15", hanging, admitted)
 		}
 		total += admitted
 	}
 
 	if total > room {
-		t.Errorf("%d requests wait, with memory for %d", total, room)
+		t.Errorf("%d requests were admitted in total, want at most the %d that fit into memory", total, room)
 	}
 }
 
@@ -89,7 +89,8 @@ func TestLateRouteGetsAnEqualShare(t *testing.T) {
 	}
 
 	if lateCount < earlyCount*9/10 {
-		t.Errorf("the early route has %d requests, and the late route %d", earlyCount, lateCount)
+		t.Errorf("the early route was admitted %d requests and the late route %d, want the late route to get at least 90%% as many",
+			earlyCount, lateCount)
 	}
 }
 
@@ -117,8 +118,8 @@ func TestStreamsAreRefusedOnlyNearTheLimits(t *testing.T) {
 
 			other, served := l.Acquire(new(shed.Route), cost, 2)
 			if len(open) != c.want || !served {
-				t.Errorf("%s, round %d: %d streams, want %d; another route is served: %t", name, round, len(open),
-					c.want, served)
+				t.Errorf("%s, round %d: %d streams admitted, want %d; another route's request admitted = %t, want true",
+					name, round, len(open), c.want, served)
 			}
 			for _, slot := range append(open, other) {
 				slot.Release()
@@ -134,7 +135,7 @@ func TestAcquireDoesNotAllocate(t *testing.T) {
 		slot.Release()
 	})
 	if allocations != 0 {
-		t.Errorf("%v allocations", allocations)
+		t.Errorf("Acquire and Release made %v allocations, want 0", allocations)
 	}
 }
 
@@ -147,7 +148,8 @@ func TestAdmittedRequestsCanGrowAfterNewOnesAreShed(t *testing.T) {
 	}
 
 	if grown := int(buffer.Size() / cost); grown < room/20 || admitted+grown > room*7/8 {
-		t.Errorf("%d requests grew by the cost of %d, with memory for %d", admitted, grown, room)
+		t.Errorf("%d admitted requests grew by the cost of %d more, with memory for %d; want growth of at least 1/20 and a total of at most 7/8 of the memory",
+			admitted, grown, room)
 	}
 }
 
@@ -157,7 +159,7 @@ func TestMeasuredMemoryStopsGrowthOnlyWithinTheReserve(t *testing.T) {
 	for live, want := range map[int64]bool{memory * 7 / 8: true, memory: false} {
 		buffer := newLimiter(1e6, live).Buffer(new(shed.Route))
 		if got := buffer.Resize(memory/2) && buffer.Resize(memory*3/4); got != want {
-			t.Errorf("with %d of %d bytes live, growth is allowed: %t", live, memory, got)
+			t.Errorf("with %d of %d bytes live: growth allowed = %t, want %v", live, memory, got, want)
 		}
 	}
 }

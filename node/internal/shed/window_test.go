@@ -11,28 +11,28 @@ func TestWindowsHaveTheirOwnShare(t *testing.T) {
 	const share = room * cost / 8
 	l := newLimiter(1e6, share)
 	if !l.ReserveWindow(share) || l.ReserveWindow(1) {
-		t.Fatal("windows do not get exactly an eighth of the memory")
+		t.Fatal("want ReserveWindow to grant exactly an eighth of the memory and refuse one more byte")
 	}
 	l.ReleaseWindow(share)
 	if !l.ReserveWindow(share) {
-		t.Fatal("a released window is still reserved")
+		t.Fatal("ReserveWindow failed after ReleaseWindow, want the released memory available again")
 	}
 
 	if got, want := len(fill(l, new(shed.Route))), len(fill(newLimiter(1e6, 0), new(shed.Route))); got != want {
-		t.Errorf("%d requests beside full windows, and %d without", got, want)
+		t.Errorf("%d requests admitted while the window share is fully reserved, want %d as without windows", got, want)
 	}
 }
 
 func TestNoWindowUnderPressure(t *testing.T) {
 	t.Parallel()
 	if newLimiter(1e6, room*cost/2).ReserveWindow(1) {
-		t.Error("granted while half of the memory is live")
+		t.Error("ReserveWindow succeeded while half of the memory is live, want it refused")
 	}
 
 	l := newLimiter(1e6, 0)
 	fill(l, new(shed.Route))
 	if l.ReserveWindow(1) {
-		t.Error("granted while a route hangs")
+		t.Error("ReserveWindow succeeded while a hanging route is at its limit, want it refused")
 	}
 }
 
@@ -52,7 +52,7 @@ func TestNewRequestsAreShedBeforeRunningDownloads(t *testing.T) {
 	slow, gradual := new(shed.Route), 0
 	for ; admits(slow); gradual++ {
 		if !buffers(slow) {
-			t.Fatalf("download %d was admitted and then interrupted", gradual)
+			t.Fatalf("download %d was admitted but then denied its buffer, want new requests shed first", gradual)
 		}
 	}
 
@@ -61,10 +61,11 @@ func TestNewRequestsAreShedBeforeRunningDownloads(t *testing.T) {
 		burst++
 	}
 	if gradual < 80 || burst < 5 || gradual+burst > 100 {
-		t.Errorf("of 120 MiB, downloads hold %d when requests are shed, and %d more when they are interrupted", gradual, burst)
+		t.Errorf("of 120 MiB, downloads hold %d MiB when new requests are shed and %d MiB more when downloads are interrupted; want at least 80, at least 5 more, and at most 100 in total",
+			gradual, burst)
 	}
 
 	if other := new(shed.Route); !admits(other) || !buffers(other) {
-		t.Error("another route's download was shed")
+		t.Error("a download on another route was shed, want it admitted and buffered")
 	}
 }

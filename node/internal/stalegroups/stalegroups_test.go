@@ -63,13 +63,13 @@ func TestTemporaryGroups(t *testing.T) {
 		view := &state.View{Config: configuration(test.from, test.to)}
 
 		if got := stalegroups.AtHost(view, ana(), "db.example.com", time.Now()); got != test.atRoute {
-			t.Errorf("%s: AtHost = %t", name, got)
+			t.Errorf("%s: AtHost = %t, want %v", name, got, test.atRoute)
 		}
 		if got := stalegroups.ForRequests(view, ana()); got != test.forRequests {
-			t.Errorf("%s: ForRequests = %t", name, got)
+			t.Errorf("%s: ForRequests = %t, want %v", name, got, test.forRequests)
 		}
 		if stalegroups.AtHost(view, ana(), "wiki.example.com", time.Now()) {
-			t.Errorf("%s: a route without the temporary group is affected", name)
+			t.Errorf("%s: AtHost = true for a route that does not use the temporary group, want false", name)
 		}
 	}
 }
@@ -98,7 +98,7 @@ func TestHidesRestriction(t *testing.T) {
 		view.Config = configuration("okta/ops", test.requesters, "okta/guests", test.denied)
 
 		if got := stalegroups.HidesRestriction(view, ana(), now); got != test.want {
-			t.Errorf("%s: HidesRestriction = %t", name, got)
+			t.Errorf("%s: HidesRestriction = %t, want %v", name, got, test.want)
 		}
 	}
 }
@@ -134,7 +134,7 @@ func TestFindings(t *testing.T) {
 		got = slices.DeleteFunc(got, func(route string) bool { return route == "billing" })
 		slices.Sort(got)
 		if !slices.Equal(got, test.want) {
-			t.Errorf("%s: warns about %q, want %q", name, got, test.want)
+			t.Errorf("%s: Findings warns about routes %q, want %q", name, got, test.want)
 		}
 	}
 }

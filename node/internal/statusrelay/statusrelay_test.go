@@ -113,7 +113,7 @@ func TestFollowerAnswer(t *testing.T) {
 					"denied":   fault.Is(err, fault.Denied),
 				}
 				if took := time.Since(began); !is[tc.want] || took != tc.after {
-					t.Errorf("got %v, %v after %s, want %s after %s", s, err, took, tc.want, tc.after)
+					t.Errorf("Status = %v, %v after %s, want outcome %q after %s", s, err, took, tc.want, tc.after)
 				}
 			})
 		})
@@ -145,7 +145,7 @@ func TestPartialStatusSelectsNodes(t *testing.T) {
 			got += fmt.Sprintf(", %s %d", r.Name, r.Nodes)
 		}
 		if got != want {
-			t.Errorf("%v: got %s, want %s", req, got, want)
+			t.Errorf("Status(%v): nodes = %s, want %s", req, got, want)
 		}
 	}
 }

@@ -70,7 +70,7 @@ func TestReviewWrite(t *testing.T) {
 		got := finding.Texts(
 			storedcert.ReviewWrite(keyringWith(previous), v, plainSecrets{}, tc.written.group, tc.written.name))
 		if tc.want == "" && len(got) > 0 || tc.want != "" && (len(got) != 1 || !strings.Contains(got[0], tc.want)) {
-			t.Errorf("%s: warnings = %q, want %q", name, got, tc.want)
+			t.Errorf("%s: warnings = %q, want one that contains %q (none if that is empty)", name, got, tc.want)
 		}
 	}
 }

@@ -50,7 +50,7 @@ func TestHistoryKeepsAnHourAndADay(t *testing.T) {
 	for day, want := range map[bool]uint64{false: 50, true: 24*60 - 10} {
 		r.Window.Day = day
 		if got := r.Route(t.Context(), "wiki")[""].Total.Requests; got != want {
-			t.Errorf("day=%t: %d requests, want %d", day, got, want)
+			t.Errorf("day window = %t: total requests = %d, want %d", day, got, want)
 		}
 	}
 }
@@ -77,7 +77,8 @@ func TestRegionsAndQuantilesAddUp(t *testing.T) {
 	regions := r.Route(t.Context(), "wiki")
 	all := regions[""]
 	if all.Intervals[3].Requests != 100 || regions["eu"].Total.Refused != 90 || regions["us"].Total.Errors != 10 {
-		t.Errorf("eu: %+v, us: %+v", regions["eu"].Total, regions["us"].Total)
+		t.Errorf("totals: eu %+v, us %+v; want 90 refused in eu, 10 errors in us, and 100 requests overall in minute 3",
+			regions["eu"].Total, regions["us"].Total)
 	}
 	for quantile, want := range map[float64]float64{0.5: 0.02, 0.95: 2.5} {
 		if got := all.Total.Latency(quantile); math.Abs(got.Seconds()/want-1) > 0.1 {
@@ -87,7 +88,7 @@ func TestRegionsAndQuantilesAddUp(t *testing.T) {
 
 	totals, _ := r.Totals(t.Context(), func(route string) bool { return route == "wiki" })
 	if len(totals) != 1 || *totals["wiki"] != all.Total {
-		t.Errorf("totals: %+v", totals)
+		t.Errorf("Totals = %+v, want only wiki, with the same total as Route returns", totals)
 	}
 }
 
@@ -121,11 +122,11 @@ func TestMissingDataIsAGap(t *testing.T) {
 		s := reader(histories, tc.nodes...).Route(t.Context(), "wiki")["eu"]
 		for i, interval := range s.Intervals {
 			if want := i < tc.from || i >= tc.to; interval.Complete() != want {
-				t.Errorf("%s: minute %d: want complete=%t", name, i, want)
+				t.Errorf("%s: minute %d has the wrong Complete value, want %t", name, i, want)
 			}
 		}
 		if got := strings.Join(s.Unanswered, ","); got != tc.unanswered {
-			t.Errorf("%s: no response from %q, want %q", name, got, tc.unanswered)
+			t.Errorf("%s: nodes reported as not responding = %q, want %q", name, got, tc.unanswered)
 		}
 	}
 }
@@ -139,7 +140,7 @@ func TestMalformedCountsAreBounded(t *testing.T) {
 	}
 
 	if got := r.Route(t.Context(), "wiki")[""].Total; got.Requests != 1 || got.Errors != 1<<36 {
-		t.Errorf("got %+v", got)
+		t.Errorf("total = %+v, want 1 request and the errors capped at 1<<36", got)
 	}
 }
 
@@ -153,7 +154,7 @@ func TestOnlyControlNodesReadTraffic(t *testing.T) {
 	} {
 		s := traffic.Server{Caller: func(context.Context) *keyring.Node { return caller }}
 		if _, err := s.GetNodeTraffic(t.Context(), &v1.GetNodeTrafficRequest{}); fault.Is(err, fault.Denied) != denied {
-			t.Errorf("%+v: %v", caller, err)
+			t.Errorf("GetNodeTraffic by caller %+v: got error %v, want Denied = %v", caller, err, denied)
 		}
 	}
 }
@@ -188,7 +189,7 @@ func BenchmarkDay(b *testing.B) {
 	b.Run("route", func(b *testing.B) {
 		for b.Loop() {
 			if got := day.Route(b.Context(), "7")[""].Total.Requests; got != requests/1000 {
-				b.Fatalf("%d requests", got)
+				b.Fatalf("the route's total = %d requests, want 10,000", got)
 			}
 		}
 		b.ReportMetric(float64(perRoute), "B/route")
@@ -196,7 +197,7 @@ func BenchmarkDay(b *testing.B) {
 	b.Run("overview", func(b *testing.B) {
 		for b.Loop() {
 			if totals, _ := hour.Totals(b.Context(), func(string) bool { return true }); len(totals) != 1000 {
-				b.Fatalf("%d routes", len(totals))
+				b.Fatalf("Totals returned %d routes, want 1000", len(totals))
 			}
 		}
 	})

@@ -39,7 +39,8 @@ func TestEveryFieldOfAProviderSaysWhetherItChangesIDs(t *testing.T) {
 
 	walk("", reflect.TypeFor[resource.IdentityProvider]())
 	if count != userids.Effects() {
-		t.Errorf("there are %d fields and %d rows", count, userids.Effects())
+		t.Errorf("IdentityProvider has %d fields, but the effects table has %d rows, want one row per field",
+			count, userids.Effects())
 	}
 }
 
@@ -58,7 +59,7 @@ func TestWhomAPolicyKeepsOut(t *testing.T) {
 		"permit " + all + "when { !(principal == " + eve + ") };":         true,
 	} {
 		if got := userids.DeniedBy(&resource.Policy{Cedar: cedar}); slices.Contains(got, "corp/eve") != want {
-			t.Errorf("%s denies %q", cedar, got)
+			t.Errorf("DeniedBy(%s) = %q, want corp/eve included = %v", cedar, got, want)
 		}
 	}
 }

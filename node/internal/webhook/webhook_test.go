@@ -65,7 +65,7 @@ func TestMessages(t *testing.T) {
 				t.Fatal(err)
 			}
 			if diff := gocmp.Diff(want, got); diff != "" {
-				t.Error(diff)
+				t.Errorf("message (-want +got):\n%s", diff)
 			}
 		})
 	}
@@ -109,7 +109,7 @@ func TestResultHasNoPartOfTheURL(t *testing.T) {
 	} {
 		to := open(secret(address), nil, resource.Webhook{Secret: "chat"})
 		if got := to.post(t.Context(), client, nil, time.Now).reason; got != want {
-			t.Errorf("%s: %s, want %s", address, got, want)
+			t.Errorf("post to %s: failure reason = %q, want %q", address, got, want)
 		}
 	}
 }
@@ -136,7 +136,7 @@ func TestReceiverText(t *testing.T) {
 		{teamsURL, `{"bad":"T0P+SECRET_Xq7"}`, "bad : [URL]"},
 	} {
 		if got := receiverText([]byte(tc.body), tc.address); got != tc.want {
-			t.Errorf("%.80q: %q, want %q", tc.body, got, tc.want)
+			t.Errorf("receiverText(%.80q) = %q, want %q", tc.body, got, tc.want)
 		}
 	}
 }
@@ -148,7 +148,7 @@ func FuzzReceiverText(f *testing.F) {
 		text := receiverText(body, slackURL)
 		if len(text) > maxReason+len("…") || !utf8.ValidString(text) || strings.Contains(text, "T0PSECRET") ||
 			strings.ContainsFunc(text, func(r rune) bool { return !unicode.IsPrint(r) }) {
-			t.Errorf("%q", text)
+			t.Errorf("receiverText = %q, want printable UTF-8 within maxReason and without the URL's secret", text)
 		}
 	})
 }
@@ -169,7 +169,7 @@ func TestRetryAfter(t *testing.T) {
 		{in(-9 * time.Minute), in(-10 * time.Minute), time.Minute}, // the receiver's clock is behind
 	} {
 		if got := retryAfter(http.Header{"Retry-After": {tc.value}, "Date": {tc.date}}, now); got != tc.want {
-			t.Errorf("%q at %q: %s, want %s", tc.value, tc.date, got, tc.want)
+			t.Errorf("retryAfter with Retry-After %q and Date %q = %s, want %s", tc.value, tc.date, got, tc.want)
 		}
 	}
 }

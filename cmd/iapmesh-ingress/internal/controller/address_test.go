@@ -36,7 +36,7 @@ func TestIngressKeepsItsAddressWhileItHasRoutes(t *testing.T) {
 				f.pass(2 * time.Minute)
 				f.wantReport("orders", test.reason, "")
 				if f.statusWrites != 1 {
-					t.Errorf("%d status writes, want only the first", f.statusWrites)
+					t.Errorf("status writes = %d, want only the initial one", f.statusWrites)
 				}
 			})
 		})
@@ -53,7 +53,7 @@ func TestIngressKeepsItsAddressWhileTheProxiesHaveNone(t *testing.T) {
 		f.proxyIP = "None"
 		f.pass(2 * time.Minute)
 		if f.statusWrites != 2 {
-			t.Errorf("%d status writes, want only the first of each Ingress", f.statusWrites)
+			t.Errorf("status writes = %d, want only the initial one for each of the 2 Ingresses", f.statusWrites)
 		}
 	})
 }
@@ -67,7 +67,7 @@ func TestInvalidIngressFollowsTheProxiesUntilItsRoutesAreGone(t *testing.T) {
 		f.proxyIP = "192.0.2.2"
 		f.settle()
 		if got := f.ingresses["orders"].Status.LoadBalancer.Ingress; len(got) != 1 || got[0].IP != f.proxyIP {
-			t.Errorf("addresses: %v, want %s", got, f.proxyIP)
+			t.Errorf("addresses of the Ingress = %v, want only %s", got, f.proxyIP)
 		}
 
 		f.setHost("orders", "elsewhere")

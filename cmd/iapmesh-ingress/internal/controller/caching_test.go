@@ -14,7 +14,7 @@ func (f *fixture) wantCacheControl(host, want string) {
 	f.t.Helper()
 	f.wantRoute(host, "orders for okta/leads")
 	if got := f.route(host).ResponseHeaders["Cache-Control"]; got != want {
-		f.t.Errorf("Cache-Control of %s: %q, want %q", host, got, want)
+		f.t.Errorf("Cache-Control of %s = %q, want %q", host, got, want)
 	}
 }
 
@@ -23,10 +23,11 @@ func (f *fixture) wantOmissionWarning(host string) {
 	last := f.events[len(f.events)-1]
 	if last.Type != corev1.EventTypeWarning || last.Reason != "RouteWarning" ||
 		!strings.Contains(last.Message, "omitted Cache-Control for "+host+".shop.example.com, because") {
-		f.t.Errorf("last Event: %s %s %q", last.Type, last.Reason, last.Message)
+		f.t.Errorf("last Event = %s %s %q, want a RouteWarning about the omitted Cache-Control",
+			last.Type, last.Reason, last.Message)
 	}
 	if len(f.ingresses["orders"].Status.LoadBalancer.Ingress) == 0 {
-		f.t.Error("the Ingress has lost its address")
+		f.t.Error("the Ingress has no address, want it to keep its address")
 	}
 }
 

@@ -31,12 +31,12 @@ func TestIdleTimeAndRestartsWriteNothing(t *testing.T) {
 		f.start()
 		f.pass(10 * time.Minute)
 		if got, want := f.writes(), "1 commits, 1 status writes, 2 Events"; got != want {
-			t.Errorf("after a restart: %s, want %s", got, want)
+			t.Errorf("writes after a restart = %s, want %s", got, want)
 		}
 
 		f.pass(30 * time.Minute)
 		if got, want := f.writes(), "1 commits, 1 status writes, 3 Events"; got != want {
-			t.Errorf("the Warning must be repeated before it expires: %s, want %s", got, want)
+			t.Errorf("writes after 30 more minutes = %s, want %s: the Warning must be repeated before it expires", got, want)
 		}
 	})
 }
@@ -52,7 +52,7 @@ func TestInvalidEditFailsClosed(t *testing.T) {
 			f.wantRoute("orders", "closed")
 			f.wantReport("orders", "Invalid", "deny all requests")
 			if got := f.route("orders").Health; got != resource.HealthPassive {
-				t.Errorf("health of a closed route: %q", got)
+				t.Errorf("health check of a closed route = %q, want passive", got)
 			}
 
 			f.annotate("orders", onlyLeads)
@@ -73,7 +73,8 @@ func TestRefusedIngressBlocksNoOther(t *testing.T) {
 
 		f.wantReport("app5", "Invalid", "office")
 		if len(f.config.Routes) != 15 || f.refusals != 5 {
-			t.Errorf("%d routes after %d refusals, want 15 after one bisection of 5", len(f.config.Routes), f.refusals)
+			t.Errorf("got %d routes after %d refusals, want 15 routes after one bisection with 5 refusals",
+				len(f.config.Routes), f.refusals)
 		}
 	})
 }
@@ -173,7 +174,7 @@ func TestUndeletableRouteIsClosed(t *testing.T) {
 				f.pass(time.Hour)
 				f.wantRoute("orders", "closed")
 				if f.commits != 2 {
-					t.Errorf("%d commits, want 2", f.commits)
+					t.Errorf("commits = %d, want 2", f.commits)
 				}
 
 				f.store(provider, "Policy/open")
@@ -224,7 +225,7 @@ func TestFailedListDeletesNothing(t *testing.T) {
 		f.pass(time.Hour)
 		f.wantRoute("orders", "orders for okta/shop")
 		if err := f.controller.Ready(); !errors.Is(err, f.clusterErr) {
-			t.Errorf("Ready() = %v", err)
+			t.Errorf("Ready() = %v, want the error from listing the cluster", err)
 		}
 	})
 }
@@ -257,7 +258,7 @@ func TestOutageAffectsOnlyEditedIngresses(t *testing.T) {
 				f.wantRoute("orders", "orders for okta/leads")
 				f.wantReport("orders", "Published", "")
 				if len(f.events) != 4 || f.controller.Ready() != nil {
-					t.Errorf("%d Events, want 4; Ready() = %v", len(f.events), f.controller.Ready())
+					t.Errorf("got %d Events and Ready() = %v, want 4 and nil", len(f.events), f.controller.Ready())
 				}
 			})
 		})
@@ -275,7 +276,7 @@ func TestStartDuringOutageWarnsButKeepsAddresses(t *testing.T) {
 		f.start()
 		f.pass(10 * time.Minute)
 		if len(f.events) != 2 || f.events[1].Reason != "NotSynced" || f.statusWrites != 1 {
-			t.Errorf("%s; want one NotSynced Event, and no further status write", f.writes())
+			t.Errorf("writes = %s, want one NotSynced Event and no further status write", f.writes())
 		}
 	})
 }
@@ -294,7 +295,7 @@ func TestStatusBacklogDoesNotDelayChanges(t *testing.T) {
 
 		f.pass(time.Minute)
 		if f.statusWrites != 50 {
-			t.Errorf("%d status writes, want 50", f.statusWrites)
+			t.Errorf("status writes = %d, want 50", f.statusWrites)
 		}
 	})
 }
@@ -310,7 +311,7 @@ func TestFailedStatusUpdateFailsTheSync(t *testing.T) {
 		f.wantRoute("orders", "orders for okta/shop")
 		f.wantReport("cart", "Published", "")
 		if err := f.controller.Ready(); !errors.Is(err, forbidden) {
-			t.Errorf("Ready() = %v", err)
+			t.Errorf("Ready() = %v, want the error from the status update", err)
 		}
 	})
 }

@@ -27,7 +27,7 @@ func TestOpenProviderWarningIsNotCrowdedOut(t *testing.T) {
 		if !slices.ContainsFunc(f.events, func(e *corev1.Event) bool {
 			return e.Type == corev1.EventTypeWarning && e.Message == "open to the public"
 		}) {
-			t.Errorf("no Warning about the open provider in %v", f.events)
+			t.Errorf("events = %v, want a Warning about the open provider", f.events)
 		}
 	})
 }

@@ -213,7 +213,7 @@ func (f *fixture) wantRoute(host, want string) {
 	}
 
 	if got != want {
-		f.t.Errorf("route of %s: %s, want %s", host, got, want)
+		f.t.Errorf("route of %s = %s, want %s", host, got, want)
 	}
 }
 
@@ -228,13 +228,13 @@ func (f *fixture) wantReport(name, reason, text string) {
 	}
 
 	if last.Reason != reason || !strings.Contains(last.Message, text) {
-		f.t.Errorf("last Event of %s: %s %q, want %s with %q", name, last.Reason, last.Message, reason, text)
+		f.t.Errorf("last Event of %s = %s %q, want %s with %q", name, last.Reason, last.Message, reason, text)
 	}
 
 	hasRoutes := slices.ContainsFunc(f.config.Routes,
 		func(r *resource.Route) bool { return strings.HasPrefix(r.Name, "shop.k8s."+name+".") })
 	if got := f.ingresses[name].Status.LoadBalancer.Ingress; (len(got) > 0) != hasRoutes {
-		f.t.Errorf("status of %s after %s: %v", name, reason, got)
+		f.t.Errorf("addresses of %s after %s = %v, want an address if and only if it has routes", name, reason, got)
 	}
 }
 

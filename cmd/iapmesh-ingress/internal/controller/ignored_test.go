@@ -22,7 +22,7 @@ func TestForeignRestrictionIsReportedUntilRemoved(t *testing.T) {
 		f.start()
 		f.pass(31 * time.Minute)
 		if got, want := f.writes(), "1 commits, 1 status writes, 4 Events"; got != want {
-			t.Errorf("the Warning must be repeated once: %s, want %s", got, want)
+			t.Errorf("writes = %s, want %s: the Warning must be repeated once", got, want)
 		}
 		f.wantReport("orders", "AnnotationIgnored", key)
 
@@ -55,7 +55,7 @@ func TestSolverDoesNotCloseAnApplication(t *testing.T) {
 			f.wantRoute("orders", "orders for okta/shop")
 			f.wantReport("orders", "SolverIgnored", "DNS-01")
 			if f.commits != 1 {
-				t.Errorf("%d commits, want only the first", f.commits)
+				t.Errorf("commits = %d, want only the initial one", f.commits)
 			}
 		})
 	}

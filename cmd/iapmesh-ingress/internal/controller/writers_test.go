@@ -44,17 +44,17 @@ func TestAnotherEditorsRoutesAreSparedUntilHandover(t *testing.T) {
 					f.wantReport("orders", "ControllerConflict", "Service/old-cluster")
 				}
 				if err := f.controller.Ready(); err == nil || !strings.Contains(err.Error(), "Service/old-cluster") {
-					t.Errorf("Ready() = %v", err)
+					t.Errorf("Ready() = %v, want an error that names Service/old-cluster", err)
 				}
 				if len(f.config.Routes) != 2 {
-					t.Errorf("%d routes, want 2", len(f.config.Routes))
+					t.Errorf("routes = %d, want 2", len(f.config.Routes))
 				}
 
 				f.others = nil
 				f.pass(time.Minute)
 				f.wantRoute("orders", test.after)
 				if err := f.controller.Ready(); err != nil {
-					t.Errorf("after the handover, Ready() = %v", err)
+					t.Errorf("Ready() after the handover = %v, want nil", err)
 				}
 			})
 		})
@@ -74,7 +74,7 @@ func TestOwnRouteChangesBesideAnotherEditorsRoute(t *testing.T) {
 		f.wantRoute("orders", "orders for okta/leads")
 		f.wantReport("orders", "ControllerConflict", "")
 		if got := f.config.Match("orders.shop.example.com", "/api").Allow[0].Groups[0]; got != "okta/shop" {
-			t.Errorf("the other editor's route allows %s", got)
+			t.Errorf("the other editor's route allows %s, want it unchanged (okta/shop)", got)
 		}
 	})
 }

@@ -85,7 +85,7 @@ func TestOtherWriters(t *testing.T) {
 
 		h.pages = 0
 		if got := must.Get(w.others(t.Context(), h, state, "new")); !maps.Equal(got, want) || h.pages != pages {
-			t.Errorf("got %v from %d pages, want %v from %d", got, h.pages, want, pages)
+			t.Errorf("other writers = %v from %d pages, want %v from %d", got, h.pages, want, pages)
 		}
 	}
 

@@ -35,7 +35,7 @@ func TestNginxAnnotationsFailClosed(t *testing.T) {
 	} {
 		_, got := planWith(t, "nginx.ingress.kubernetes.io/"+annotation)
 		if got.Change != nil || !strings.Contains(translate.Describe(got.Problem), want) {
-			t.Errorf("%s: problem %v, want %q", annotation, got.Problem, want)
+			t.Errorf("annotation %s: problem = %v, want no change and a problem with %q", annotation, got.Problem, want)
 		}
 	}
 }
@@ -78,7 +78,8 @@ func TestForeignRestrictionsAreListed(t *testing.T) {
 	} {
 		key, got := planWith(t, annotation)
 		if got.Problem != nil || got.Change == nil || !slices.Equal(got.Ignored, []string{key}) {
-			t.Errorf("%s: problem %v, ignored %q", annotation, got.Problem, got.Ignored)
+			t.Errorf("annotation %s: problem = %v, ignored = %q; want a route, with this annotation listed as ignored",
+				annotation, got.Problem, got.Ignored)
 		}
 	}
 }
@@ -120,7 +121,8 @@ func TestHarmlessAnnotationsAreQuiet(t *testing.T) {
 		"example.com/author=shop",
 	} {
 		if _, got := planWith(t, annotation); got.Problem != nil || got.Change == nil || len(got.Ignored) > 0 {
-			t.Errorf("%s: problem %v, ignored %q", annotation, got.Problem, got.Ignored)
+			t.Errorf("annotation %s: problem = %v, ignored = %q; want a route and neither",
+				annotation, got.Problem, got.Ignored)
 		}
 	}
 }
@@ -137,6 +139,6 @@ func TestRestrictionOnAServiceIsListed(t *testing.T) {
 
 	want := []string{"cloud.google.com/backend-config on the Service web"}
 	if got := translate.Plan(in)[0]; got.Problem != nil || !slices.Equal(got.Ignored, want) {
-		t.Errorf("problem %v, ignored %q", got.Problem, got.Ignored)
+		t.Errorf("problem = %v, ignored = %q; want no problem and %q", got.Problem, got.Ignored, want)
 	}
 }

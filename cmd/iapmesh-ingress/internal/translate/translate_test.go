@@ -83,7 +83,7 @@ func plannedRoute(t *testing.T, in translate.Input) resource.Document {
 	t.Helper()
 	results := translate.Plan(in)
 	if len(results) != 1 || results[0].Problem != nil {
-		t.Fatalf("Plan() = %+v", results)
+		t.Fatalf("Plan() = %+v, want one result without a problem", results)
 	}
 	return results[0].Change.Set[0]
 }
@@ -97,10 +97,10 @@ func TestRouteOfIngress(t *testing.T) {
 
 	doc := plannedRoute(t, input(t))
 	if diff := cmp.Diff(want, string(doc.JSON)); diff != "" {
-		t.Error(diff)
+		t.Errorf("route differs (-want +got):\n%s", diff)
 	}
 	if !zonecheck.IsIngressRoute(doc.Spec.(*resource.Route)) {
-		t.Error("the leader does not recognize the route")
+		t.Error("IsIngressRoute = false, want the leader to recognize the route")
 	}
 }
 
@@ -123,7 +123,7 @@ func TestSupportedIngresses(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			t.Parallel()
 			if got := plannedRoute(t, input(t, test.old, test.new)).JSON; !strings.Contains(string(got), test.want) {
-				t.Errorf("route %s lacks %s", got, test.want)
+				t.Errorf("route = %s, want it to contain %s", got, test.want)
 			}
 		})
 	}
@@ -177,7 +177,7 @@ func TestInvalidIngressCreatesNothing(t *testing.T) {
 			t.Parallel()
 			result := translate.Plan(input(t, replacements...))[0]
 			if got := translate.Describe(result.Problem); result.Change != nil || !strings.Contains(got, want) {
-				t.Errorf("problem: %q; has a change: %t", got, result.Change != nil)
+				t.Errorf("problem = %q, has a change = %t; want a problem with %q and no change", got, result.Change != nil, want)
 			}
 		})
 	}
@@ -191,17 +191,17 @@ func TestOtherRegionsRoutesAreKept(t *testing.T) {
 
 	in.Region = "us"
 	if got := translate.Plan(in); len(got) != 1 || got[0].Change != nil || got[0].Problem == nil {
-		t.Errorf("the same Ingress in another cluster: %+v", got)
+		t.Errorf("Plan for the same Ingress in another region = %+v, want a problem and no change", got)
 	}
 
 	in.Ingresses = nil
 	if got := translate.Plan(in); len(got) > 0 {
-		t.Errorf("another cluster without Ingresses: %+v", got)
+		t.Errorf("Plan in another region without Ingresses = %+v, want no results", got)
 	}
 
 	in.Region = "eu"
 	if got := translate.Plan(in); len(got) != 1 || !cmp.Equal(got[0].Change.Delete, []resource.Ref{stored.Ref()}) {
-		t.Errorf("the route's own cluster without Ingresses: %+v", got)
+		t.Errorf("Plan in the route's own region without Ingresses = %+v, want the route deleted", got)
 	}
 }
 
@@ -215,10 +215,10 @@ func TestCopiedNameInAnotherZoneBlocksNothing(t *testing.T) {
 
 	got := translate.Plan(in)
 	if len(got) != 2 || got[0].Problem != nil || len(got[0].Change.Delete) > 0 {
-		t.Fatalf("Plan() = %+v", got)
+		t.Fatalf("Plan() = %+v, want two results, the first without a problem or deletion", got)
 	}
 	if got[1].Change != nil || !cmp.Equal(got[1].OpenRoutes(), []string{copied.Name}) {
-		t.Errorf("the copy must be reported, but not changed: %+v", got[1])
+		t.Errorf("result for the copied route = %+v, want it reported but not changed", got[1])
 	}
 }
 
@@ -232,7 +232,7 @@ func FuzzAnnotationCannotMoveRoute(f *testing.F) {
 		in.Ingresses[0].Annotations["iapmesh.dev/route"] = annotation
 		result := translate.Plan(in)[0]
 		if (result.Problem == nil) == (result.Change == nil) {
-			t.Fatalf("expected either a route or a problem: %+v", result)
+			t.Fatalf("result = %+v, want either a route or a problem", result)
 		}
 		if result.Problem != nil {
 			return
@@ -240,7 +240,8 @@ func FuzzAnnotationCannotMoveRoute(f *testing.F) {
 
 		r := result.Change.Set[0].Spec.(*resource.Route)
 		if r.Zone != "shop" || fmt.Sprint(r.Hosts) != "[orders.shop.example.com]" || r.AnswersItself() {
-			t.Errorf("route: %s", result.Change.Set[0].JSON)
+			t.Errorf("route = %s, want it to stay in zone shop, on its own host and without a static answer",
+				result.Change.Set[0].JSON)
 		}
 	})
 }

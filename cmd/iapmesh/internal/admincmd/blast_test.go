@@ -51,7 +51,7 @@ func TestWhatARevocationEnds(t *testing.T) {
 	} {
 		got := clitest.Render(t, blastTree("revoked", tc.blast).draw)
 		if diff := cmp.Diff(tc.want, got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: tree differs (-want +got):\n%s", name, diff)
 		}
 	}
 }
@@ -61,7 +61,7 @@ func TestASignedRevocationOfANodeMentionsSSHServers(t *testing.T) {
 	for kind, want := range map[keyring.DenialKind]bool{keyring.DenyNode: true, keyring.DenySubject: false} {
 		got := clitest.Render(t, func(table *cli.Table) { deniedLines(table, &denialResult{Kind: kind}, nil) })
 		if strings.Contains(got, "ssh://") != want {
-			t.Errorf("%s: %s", kind, got)
+			t.Errorf("output for a denial of kind %s = %s, want ssh:// mentioned = %v", kind, got, want)
 		}
 	}
 }

@@ -16,7 +16,7 @@ func TestTheEndOfAConnectionNamesProxiesWithoutAnAnswer(t *testing.T) {
 	err := printEnded(c, &iapmeshv1.EndConnectionResponse{
 		Unanswered: []*iapmeshv1.UnansweredNode{{Node: "px-2"}}})
 	if err != nil || !strings.Contains(errs.String(), "warning: no response from px-2") {
-		t.Errorf("%v: %s", err, errs.String())
+		t.Errorf("printEnded: error %v, stderr %s; want a warning about px-2", err, errs.String())
 	}
 }
 
@@ -31,7 +31,8 @@ func TestEndWarnsOfAStatementThatMayRun(t *testing.T) {
 			Connection: &iapmeshv1.Connection{Id: "6f1c0e5a", Protocol: "mysql"}})
 		if err != nil || strings.Contains(errs.String(), "may still be running") != mayRun ||
 			!strings.Contains(out.String(), "--request 6f1c0e5a") {
-			t.Errorf("may run: %t: %v: %s%s", mayRun, err, out.String(), errs.String())
+			t.Errorf("StatementMayRun=%t: error %v; want a --request hint, and a warning only if the statement may run; output: %s%s",
+				mayRun, err, out.String(), errs.String())
 		}
 	}
 }

@@ -41,7 +41,8 @@ func TestDenialRemedyWithoutForwarding(t *testing.T) {
 	for kind, hasFlag := range map[keyring.DenialKind]bool{keyring.DenySubject: true, keyring.DenyKey: false} {
 		got := remedyFor(&denialResult{Kind: kind, denialReach: reach})
 		if !strings.Contains(got, "Other regions may not") || strings.Contains(got, "--address") != hasFlag {
-			t.Errorf("%s: %s", kind, got)
+			t.Errorf("remedy for kind %s = %s, want \"Other regions may not\", and --address mentioned = %v",
+				kind, got, hasFlag)
 		}
 	}
 }

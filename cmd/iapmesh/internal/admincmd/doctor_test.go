@@ -47,11 +47,11 @@ func TestDoctorListsEachProblemOnce(t *testing.T) {
 		for _, c := range slices.Concat(withoutDiagnosed(derived, checks), withoutRepeats(checks, warnings)) {
 			got = append(got, c.Object)
 			if strings.Contains(c.Remedy, "(iapmesh doctor)") {
-				t.Errorf("%s: doctor recommends itself: %s", name, c.Remedy)
+				t.Errorf("%s: remedy = %s, want doctor not to recommend itself", name, c.Remedy)
 			}
 		}
 		if strings.Join(got, " ") != tc.want {
-			t.Errorf("%s: got %q, want %q", name, got, tc.want)
+			t.Errorf("%s: listed problems = %q, want %q", name, got, tc.want)
 		}
 	}
 }
@@ -65,13 +65,13 @@ func TestTheGraceOfARotationDoesNotProlongAKey(t *testing.T) {
 		k := &iapmeshv1.ProvisioningKey{GraceUntil: timestamppb.New(now.Add(time.Hour)),
 			ExpiresAt: timestamppb.New(now.Add(left))}
 		if got := retiringUntil(k, now, func(at time.Time) string { return at.Sub(now).String() }); got != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("retiringUntil = %q, want %q", got, want)
 		}
 	}
 
 	usedUp := &iapmeshv1.ProvisioningKey{GraceUntil: timestamppb.New(now.Add(time.Hour)), MaxUses: 1, Uses: 1}
 	if got := retiringUntil(usedUp, now, time.Time.String); got != "has no uses left" {
-		t.Errorf("a key that is used up %s", got)
+		t.Errorf("retiringUntil for a used-up key = %s, want \"has no uses left\"", got)
 	}
 }
 
@@ -93,7 +93,7 @@ func TestDoctorShowsEachFindingWithItsRemedy(t *testing.T) {
 		"different versions: v0.2.0 on n2; v0.3.0 on n3\n", "\n2 findings, 9 not checked, 1 OK\n",
 	} {
 		if !strings.Contains(out, want) {
-			t.Errorf("want %q in\n%s", want, out)
+			t.Errorf("want %q in doctor's output:\n%s", want, out)
 		}
 	}
 }
@@ -119,7 +119,7 @@ func TestDoctorFindsControlPlaneWithoutFailover(t *testing.T) {
 
 		got := withResult(checkStatus(status), iapmeshv1.CheckResult_CHECK_RESULT_FINDING)
 		if (len(got) == 0) != (tc.remedy == "") || len(got) > 0 && !strings.HasPrefix(got[0].Remedy, tc.remedy) {
-			t.Errorf("%s, %s: findings %v, want remedy %q", tc.engine, tc.nodes, got, tc.remedy)
+			t.Errorf("engine %s, nodes %s: findings = %v, want the remedy %q", tc.engine, tc.nodes, got, tc.remedy)
 		}
 	}
 }

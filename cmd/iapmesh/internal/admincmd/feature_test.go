@@ -17,6 +17,6 @@ func TestDeclinedFeatureIsNotReportedAsBug(t *testing.T) {
 
 	err := confirmFeature(c, &iapmeshv1.Status{}, "new", func(string, bool) (string, error) { return "n", nil })
 	if !errors.Is(err, cli.ErrDeclined) || c.Remedy(nil, err) != "" {
-		t.Errorf("%v: %s", err, c.Remedy(nil, err))
+		t.Errorf("confirmFeature: error %v, remedy %s; want ErrDeclined and no remedy", err, c.Remedy(nil, err))
 	}
 }

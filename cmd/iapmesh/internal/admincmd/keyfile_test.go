@@ -43,10 +43,10 @@ func TestKeyFileIsKeptIfMeshMayHaveKey(t *testing.T) {
 		conflict := fault.New(fault.Conflict, "it has a successor")
 		err = keyRefused(t.Context(), keyLookup{secret.ID(), tc.lookupErr}, file, secret, conflict)
 		if !fault.Is(err, fault.Conflict) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want Conflict", name, err)
 		}
 		if _, err := os.Stat(path); (err == nil) != tc.kept {
-			t.Errorf("%s: stat of the key file: %v", name, err)
+			t.Errorf("%s: stat of the key file returned %v, want file kept = %v", name, err, tc.kept)
 		}
 	}
 }

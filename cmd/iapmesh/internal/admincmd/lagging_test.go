@@ -34,7 +34,7 @@ func TestRevokeCommandLineRepeatsTheRevocation(t *testing.T) {
 			Value: "laptops/1", Block: true}, &response{}},
 	} {
 		if got := strings.Join(revokeCommandLine(tc.req, tc.resp), " "); got != "iapmesh revoke "+want {
-			t.Errorf("got %q, want %q", got, want)
+			t.Errorf("revokeCommandLine = %q, want the arguments %q", got, want)
 		}
 	}
 }
@@ -52,6 +52,7 @@ func TestLaggingNodesOmitShutDownNodesAndOddAddresses(t *testing.T) {
 	names, addresses := laggingNodes(rollout, status)
 	if !slices.Equal(names, []string{"cut (running, but cut off)", "silent", "odd,one"}) ||
 		!slices.Equal(addresses, []string{"cut:7443", "silent:7443"}) {
-		t.Errorf("names %q, addresses %q", names, addresses)
+		t.Errorf("laggingNodes = %q, %q; want no stopped node, the cut-off node first, and no address that has a comma",
+			names, addresses)
 	}
 }

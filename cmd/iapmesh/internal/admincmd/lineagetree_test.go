@@ -77,7 +77,7 @@ key k2 fleet: active, used 0/3
 not shown: 1 other key in this rotation chain with no nodes or decisions
 `
 	if diff := cmp.Diff(want, clitest.Render(t, u.table)); diff != "" {
-		t.Error(diff)
+		t.Errorf("lineage table differs (-want +got):\n%s", diff)
 	}
 }
 
@@ -93,7 +93,7 @@ func TestALineageShowsASilentNodeAsSilent(t *testing.T) {
 
 	const want = "node web-1 (eu-west): proxy, silent, seen 2 h ago\n"
 	if got := clitest.Render(t, u.table); !strings.HasSuffix(got, want) {
-		t.Errorf("got:\n%swant at its end: %s", got, want)
+		t.Errorf("lineage table:\n%swant it to end with: %s", got, want)
 	}
 }
 
@@ -125,7 +125,7 @@ key k2 ci: active
 └─ route shop: 0 allowed, 1 denied
 `
 	if diff := cmp.Diff(want, clitest.Render(t, u.table)); diff != "" {
-		t.Error(diff)
+		t.Errorf("lineage table differs (-want +got):\n%s", diff)
 	}
 }
 
@@ -145,7 +145,7 @@ func TestTheSpanOfALineage(t *testing.T) {
 	} {
 		from, to, err := timeSpan(tc.since, tc.until, lineageNow)
 		if (err != nil) != tc.to.IsZero() || err == nil && (!from.Equal(tc.from) || !to.Equal(tc.to)) {
-			t.Errorf("%s: %v to %v, want %v to %v (%v)", name, from, to, tc.from, tc.to, err)
+			t.Errorf("%s: timeSpan = %v to %v, want %v to %v (error: %v)", name, from, to, tc.from, tc.to, err)
 		}
 	}
 }
@@ -179,7 +179,7 @@ func TestWhoseLogsAreVerified(t *testing.T) {
 		{"cut off", at(20)}, {Node: "never heard"}, {"revoked while cut off", at(40)},
 	}}
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("verifyLogs differs (-want +got):\n%s", diff)
 	}
 }
 
@@ -204,7 +204,7 @@ func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
 		Subjects: []string{"a", "b", "c"}, MoreSubjects: true,
 		Decisions: []*iapmeshv1.DecisionCount{billing("allow", 5), billing("deny", 1)}}
 	if diff := cmp.Diff(want, auditread.TotalActivity(answers)["k1"], protocmp.Transform()); diff != "" {
-		t.Error(diff)
+		t.Errorf("total activity differs (-want +got):\n%s", diff)
 	}
 }
 
@@ -245,7 +245,8 @@ func TestOnlySignedCheckpointsCount(t *testing.T) {
 		err := u.addCheckpoints(aggregator,
 			&iapmeshv1.SummarizeResponse{Checkpoints: map[string][]byte{"n-1": tc.checkpoint}})
 		if (err == nil) != tc.counts || u.newest["n-1"].Equal(lineageNow) != tc.counts {
-			t.Errorf("%s: log until %v, %v", name, u.newest["n-1"], err)
+			t.Errorf("%s: log verified until %v, error %v; want checkpoint accepted = %v",
+				name, u.newest["n-1"], err, tc.counts)
 		}
 	}
 }
@@ -255,6 +256,6 @@ func TestLineageNamesOnlySomeLogsThatAreBehind(t *testing.T) {
 	u := &keyUse{lineage: &iapmeshv1.Lineage{}}
 	u.Logs.Behind = make([]logBehind, 62)
 	if got := clitest.Render(t, u.logs); strings.Count(got, "missing:") != cli.MaxListed || !strings.Contains(got, "and 52 more nodes") {
-		t.Error(got)
+		t.Errorf("output = %s, want cli.MaxListed missing logs and \"and 52 more nodes\"", got)
 	}
 }

@@ -22,7 +22,7 @@ func TestRotatedKeyExpiresWithItsGracePeriod(t *testing.T) {
 
 	for i := range 3 {
 		if got := l.items[i].cells[slices.Index(l.columns, "EXPIRES")]; got != l.time(soon) {
-			t.Errorf("key %d expires %v, want %s", i, got, l.time(soon))
+			t.Errorf("EXPIRES of key %d = %v, want %s", i, got, l.time(soon))
 		}
 	}
 }
@@ -36,7 +36,7 @@ func TestSessionsShowTheirDevicesIfThereAreAny(t *testing.T) {
 	}
 
 	if l := list(&iapmeshv1.SessionStatus{Subject: "okta/ana"}); slices.Contains(l.columns, "DEVICE") {
-		t.Errorf("without a device, the columns are %q", l.columns)
+		t.Errorf("columns without a device = %q, want no DEVICE column", l.columns)
 	}
 
 	l := list(&iapmeshv1.SessionStatus{Subject: "okta/ana", Acr: []string{"phr"},
@@ -46,9 +46,9 @@ func TestSessionsShowTheirDevicesIfThereAreAny(t *testing.T) {
 		got[l.columns[i]] = l.items[0].cells[i]
 	}
 	if diff := cmp.Diff(map[string]any{"+ACR": "phr", "DEVICE": "laptops/C02XK1", "+SERIAL": "1f"}, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("device cells differ (-want +got):\n%s", diff)
 	}
 	if !slices.Contains(l.items[0].names, "laptops/C02XK1") {
-		t.Errorf("get finds it only by %q", l.items[0].names)
+		t.Errorf("lookup names of the session = %q, want them to include laptops/C02XK1", l.items[0].names)
 	}
 }

@@ -15,16 +15,16 @@ func TestTwoAggregatorsHaveOneCopyWithoutTheAuditStore(t *testing.T) {
 	s := &iapmeshv1.Status{Nodes: []*iapmeshv1.NodeStatus{aggregator, aggregator}}
 
 	if text := oneCopyText(s); !strings.Contains(text, "one copy only") {
-		t.Errorf("without the feature: %q", text)
+		t.Errorf("notice for two aggregators without the audit-store feature = %q, want \"one copy only\"", text)
 	}
 
 	s.Compatibility = &iapmeshv1.Compatibility{FeaturesInUse: []string{feature.AuditStore}}
 	if text := oneCopyText(s); text != "" {
-		t.Errorf("with the feature: %q", text)
+		t.Errorf("notice for two aggregators with the audit-store feature = %q, want none", text)
 	}
 
 	s.Nodes = s.Nodes[:1]
 	if text := oneCopyText(s); !strings.Contains(text, "one copy only") || !strings.Contains(text, "audit.bucket") {
-		t.Errorf("with one aggregator, which may have a bucket: %q", text)
+		t.Errorf("notice for one aggregator = %q, want \"one copy only\" and a mention of audit.bucket", text)
 	}
 }

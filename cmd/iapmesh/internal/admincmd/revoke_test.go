@@ -31,11 +31,11 @@ func TestOnlyOneAccountIsTakenForAnEmailAddress(t *testing.T) {
 	} {
 		got, err := onlyAccount("ana@example.com", tc.accounts, tc.incomplete)
 		if got != tc.want || (err == nil) != (tc.want != "") {
-			t.Errorf("%s: %q, %v, want %q", name, got, err, tc.want)
+			t.Errorf("%s: onlyAccount = %q, %v; want %q", name, got, err, tc.want)
 		}
 		for _, text := range tc.says {
 			if err == nil || !strings.Contains(err.Error(), text) {
-				t.Errorf("%s: %v, want %q in it", name, err, text)
+				t.Errorf("%s: got error %v, want it to contain %q", name, err, text)
 			}
 		}
 	}
@@ -45,7 +45,7 @@ func TestRevokePromisesNothingForUnknownPreset(t *testing.T) {
 	t.Parallel()
 	spec := `{"kind":"IdentityProvider","name":"idp","preset":"planet","oidc":{"client_id":"x"}}`
 	if _, err := providerObstacle(resource.Ref{Kind: "IdentityProvider", Name: "idp"}, []byte(spec)); err == nil {
-		t.Error("an unknown preset counts as able to reauthenticate")
+		t.Error("providerObstacle accepted an unknown preset, want an error instead of a promise to reauthenticate")
 	}
 }
 
@@ -67,7 +67,8 @@ func TestRevokeWarnsOfProvidersThatCannotReauthenticate(t *testing.T) {
 		text, certain := nextSignInText("idp/1", obstacle)
 		warns := strings.Contains(text, "idp cannot prove") && strings.HasSuffix(text, "revoke user idp/1 --block")
 		if err != nil || certain != want || warns == want {
-			t.Errorf("%s: %q, certain %t, %v", spec, text, certain, err)
+			t.Errorf("provider %s: text = %q, certain = %t, error %v; want certain = %t, and a warning otherwise",
+				spec, text, certain, err, want)
 		}
 	}
 }

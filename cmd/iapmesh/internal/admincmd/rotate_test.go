@@ -21,13 +21,13 @@ func TestARotationDoesNotWaitForANodeThatDoesNotAnswer(t *testing.T) {
 	names := func(id string) string { return id }
 
 	if lines, _, done := successors([]*iapmeshv1.SigningKeyStatus{key}, []string{"s-old"}, names); done {
-		t.Errorf("did not wait for a live node: %s", lines)
+		t.Errorf("the rotation is done although a live node is behind, want it to wait: %s", lines)
 	}
 
 	key.Rollout.Behind[0].Awaited = false
 	lines, _, done := successors([]*iapmeshv1.SigningKeyStatus{key}, []string{"s-old"}, names)
 	if !done || !strings.Contains(lines[0], "is not responding") {
-		t.Errorf("a silent node: done %v, %s", done, lines)
+		t.Errorf("with a silent node: done = %v, lines = %s; want done with \"is not responding\"", done, lines)
 	}
 }
 
@@ -44,14 +44,14 @@ func TestRotationNamesSkippedNodes(t *testing.T) {
 
 	got := signingProgress(now, []string{"s-old"}, names)
 	if want := "replaced 0 of 1 key; skipped 1 key of unresponsive nodes"; !got.Done || got.Lines[0] != want {
-		t.Errorf("done %t with %q, want done with %q", got.Done, got.Lines, want)
+		t.Errorf("progress: done = %t with %q, want done with %q", got.Done, got.Lines, want)
 	}
 	if got.Warning == nil || !strings.Contains(got.Warning(), "not responding: px-1. ") {
-		t.Error("no warning names the skipped node")
+		t.Error("no warning names the skipped node, want one about px-1")
 	}
 
 	now.Keys[0].Rollout.Behind[0].Awaited = true
 	if got := signingProgress(now, []string{"s-old"}, names); got.Warning != nil {
-		t.Errorf("a warning about a live node: %s", got.Warning())
+		t.Errorf("warning with a live node = %s, want none", got.Warning())
 	}
 }

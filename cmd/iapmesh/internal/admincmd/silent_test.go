@@ -26,12 +26,12 @@ func TestASilentNodeIsShownAsSilentAndSaysWhenItLeaves(t *testing.T) {
 		clitest.Render(t, func(t *cli.Table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) }),
 	} {
 		if !strings.Contains(got, "silent") || !strings.Contains(got, s.Leaving) {
-			t.Error(got)
+			t.Errorf("output = %s, want \"silent\" and when the node leaves", got)
 		}
 	}
 
 	if got := clitest.Render(t, func(t *cli.Table) { nodeRows(t, []*iapmeshv1.Node{s.Node}) }); !strings.Contains(got, "silent") {
-		t.Error(got)
+		t.Errorf("node rows = %s, want \"silent\"", got)
 	}
 }
 
@@ -44,7 +44,7 @@ func TestDoctorHasOneLineForTheVersionsOfManySilentNodes(t *testing.T) {
 
 	got := withResult(checkStatus(status), iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED)
 	if len(got) != 1 || !strings.HasPrefix(got[0].Cause, "30 nodes are not reporting") {
-		t.Error(got)
+		t.Errorf("not-checked results = %v, want one that starts with \"30 nodes are not reporting\"", got)
 	}
 }
 
@@ -58,7 +58,7 @@ func TestWhoseSignInsEndDependsOnTheNode(t *testing.T) {
 		{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}}: "",
 	} {
 		if got := clitest.Render(t, func(t *cli.Table) { signInLines(t, n) }); !strings.HasPrefix(got, want) || want == "" && got != "" {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("signInLines = %q, want %q", got, want)
 		}
 	}
 }
@@ -69,6 +69,6 @@ func TestDescribeNodeNamesTheEntrance(t *testing.T) {
 		Report: &iapmeshv1.NodeReport{DialOut: &iapmeshv1.DialOutReport{Entrance: "sites.example.com:443"}}}
 	got := clitest.Render(t, func(t *cli.Table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) })
 	if !regexp.MustCompile(`(?i)entrance:? +sites.example.com:443`).MatchString(got) {
-		t.Error(got)
+		t.Errorf("output = %s, want the entrance sites.example.com:443", got)
 	}
 }

@@ -67,12 +67,13 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 
 		for _, says := range tc.says {
 			if !strings.Contains(out, says) {
-				t.Errorf("%s: want %q in\n%s", name, says, out)
+				t.Errorf("%s: status output does not contain %q:\n%s", name, says, out)
 			}
 		}
 
 		if strings.Contains(out, "silent") != strings.ContainsAny(tc.nodes, "snl") {
-			t.Errorf("%s: who is silent?\n%s", name, out)
+			t.Errorf("%s: want the word \"silent\" in the output if and only if a node is silent or expired, got:\n%s",
+				name, out)
 		}
 	}
 }
@@ -98,7 +99,7 @@ func TestRollbackNoteAppearsOnlyAroundUpgrades(t *testing.T) {
 
 		lines := listStatus(cli.New(nil, nil, nil), status).above
 		if got := slices.Contains(lines, cli.Cell{Text: "nodes can go back to 0.4"}); got != tc.want {
-			t.Errorf("%s: %v", name, lines)
+			t.Errorf("%s: header lines = %v, want rollback note shown = %v", name, lines, tc.want)
 		}
 	}
 }

@@ -51,7 +51,8 @@ func TestTheStatusOfALargeMeshBeginsWithWhatIsWrong(t *testing.T) {
 		`\nnot shown: 4981 other nodes .*\nREGION [^\n]*\nr-150 +down +0 of 25 [^\n]*\nr-120 +24 of 25 proxies serve ` +
 		`[^\n]*\nhome +no proxy .*\nr-199 +serves .*\nnot shown: 36500 nodes, gone`)
 	if lines := strings.Count(out, "\n"); err != nil || lines > 250 || !want.MatchString(out) {
-		t.Errorf("%d lines, error %v:\n%s", lines, err, out)
+		t.Errorf("status has %d lines, error %v; want at most 250 lines, with failed nodes and regions first:\n%s",
+			lines, err, out)
 	}
 }
 
@@ -59,9 +60,9 @@ func TestTheStatusOfOneRegion(t *testing.T) {
 	t.Parallel()
 	out, err := shownStatus(statusFlags{region: "r-150"})
 	if err != nil || strings.Count(out, "\npx-150-") != 25 || strings.Contains(out, "r-120") {
-		t.Errorf("error %v:\n%s", err, out)
+		t.Errorf("status of region r-150: error %v, want its 25 proxies and nothing about r-120:\n%s", err, out)
 	}
 	if _, err := shownStatus(statusFlags{region: "mars"}); !fault.Is(err, fault.NotFound) {
-		t.Errorf("a region without nodes: %v", err)
+		t.Errorf("status of a region without nodes: got error %v, want NotFound", err)
 	}
 }

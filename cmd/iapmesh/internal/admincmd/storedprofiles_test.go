@@ -68,7 +68,7 @@ func TestIssuerTree(t *testing.T) {
 
 	for i, want := range history {
 		if descends, known := tree.descends(tree.profiles[i]); descends != want.descends || known != want.known {
-			t.Errorf("%s: descends %t, known %t", want.id, descends, known)
+			t.Errorf("%s: descends = %t, known = %t; want %v, %v", want.id, descends, known, want.descends, want.known)
 		}
 	}
 }

@@ -36,6 +36,6 @@ func TestDevicesAreDerivedFromSignInsAndBlocks(t *testing.T) {
 		{Name: "laptops/B", Users: []string{"okta/eve"}, Blocked: true, SignedInAt: earlier, Serial: "03"},
 	}
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("indexDevices (-want +got):\n%s", diff)
 	}
 }

@@ -42,7 +42,7 @@ func TestTheRecordOfAShortRequestIsShownAsTwo(t *testing.T) {
 			p := recordPrinter{c: c, asked: tc.asked, name: func(id string) string { return id }, paint: cli.Painter(false)}
 
 			if err := p.print(&iapmeshv1.QueryResponse{Record: record}); err != nil || out.String() != tc.want {
-				t.Errorf("%v\n%s", err, out.String())
+				t.Errorf("print: error %v, output:\n%s\nwant:\n%s", err, out.String(), tc.want)
 			}
 		})
 	}
@@ -67,7 +67,7 @@ func TestLineShowsCallerRouteSourceAndKeys(t *testing.T) {
 	} {
 		p := recordPrinter{name: func(id string) string { return id }, paint: cli.Painter(false)}
 		if got := p.line(&record); !strings.Contains(got, want) {
-			t.Errorf("got %q, want it to contain %q", got, want)
+			t.Errorf("printed line = %q, want it to contain %q", got, want)
 		}
 	}
 }
@@ -88,6 +88,6 @@ func TestEachGapIsReportedOnceAndInCSV(t *testing.T) {
 
 	if errs.String() != "warning: first\nwarning: second\n" || strings.Count(out.String(), "\n") != 2 ||
 		!strings.Contains(out.String(), ",INCOMPLETE,") {
-		t.Errorf("standard error is %q, and the file is %q", &errs, &out)
+		t.Errorf("stderr = %q, CSV = %q; want one warning per gap and two CSV lines, marked INCOMPLETE", &errs, &out)
 	}
 }

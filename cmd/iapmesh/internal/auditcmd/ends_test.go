@@ -47,7 +47,7 @@ func TestProxiesThatLeftByRuleShareOneLine(t *testing.T) {
 	got := verifiedText(t, p)
 	if !strings.HasPrefix(got, "incomplete: ") || strings.Contains(got, "missing") ||
 		!strings.Contains(got, "\nunknown end of 2 nodes (px-000, px-001). For each: it was removed by its key's") {
-		t.Error(got)
+		t.Errorf("verify output = %q, want \"incomplete\", one line for both proxies, and no missing records", got)
 	}
 }
 
@@ -67,7 +67,8 @@ func TestTheOutputOfVerifyDoesNotGrowWithVanishedProxies(t *testing.T) {
 
 	few, many := output(cli.MaxListed+1), output(100)
 	if strings.Count(few, "\n") != strings.Count(many, "\n") {
-		t.Errorf("it grows from\n%s\nto\n%s", few, many)
+		t.Errorf("verify output grows with the number of proxies, want the same line count; few proxies:\n%s\n100 proxies:\n%s",
+			few, many)
 	}
 
 	for _, want := range []string{
@@ -78,7 +79,7 @@ func TestTheOutputOfVerifyDoesNotGrowWithVanishedProxies(t *testing.T) {
 		"a forgery", "not shown: 299 runs", "\nctl ", "\nrule-000 ",
 	} {
 		if !strings.Contains(many, want) {
-			t.Errorf("no %q in\n%s", want, many)
+			t.Errorf("verify output does not contain %q:\n%s", want, many)
 		}
 	}
 }

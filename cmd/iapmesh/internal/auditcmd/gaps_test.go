@@ -26,6 +26,6 @@ func TestVerifyReportsGapsAndRecordsThatWait(t *testing.T) {
 
 	if got := out.String(); strings.Count(got, "gap: ") != 1 || !strings.Contains(got, "warning: records wait") ||
 		!strings.Contains(got, "gap: ctl-1 could not store 3 records in run a") {
-		t.Errorf("the output:\n%s", got)
+		t.Errorf("want exactly one gap (3 records of ctl-1 in run a) and the audit warning in the output, got:\n%s", got)
 	}
 }

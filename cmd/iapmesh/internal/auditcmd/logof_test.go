@@ -31,7 +31,8 @@ func TestANameMeansItsPresentNodeAndNotAFormerOne(t *testing.T) {
 		var stderr strings.Builder
 		got, err := resolveLogNode(cli.New(nil, nil, &stderr), status, ref)
 		if err != nil || got != want || strings.Contains(stderr.String(), "not 2 other nodes") != (ref != want) {
-			t.Errorf("%s: %s, %v: %s", ref, got, err, &stderr)
+			t.Errorf("resolveLogNode(%q) = %s, %v, stderr %q; want %v, with a note about the other nodes only for a name",
+				ref, got, err, &stderr, want)
 		}
 	}
 }

@@ -14,7 +14,7 @@ func TestPartialSearchDoesNotRuleOutRecordings(t *testing.T) {
 		{}: false, {Older: time.Now()}: true, {Missing: []string{"agg-1 did not answer."}}: true,
 	} {
 		if text := noRecordingText(page); strings.HasPrefix(text, "No matching recordings.") == partial {
-			t.Errorf("%+v: %s", page, text)
+			t.Errorf("noRecordingText(%+v) = %q, want \"No matching recordings.\" only after a complete search", page, text)
 		}
 	}
 }

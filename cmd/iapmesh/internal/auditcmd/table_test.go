@@ -120,7 +120,7 @@ func TestTableLayout(t *testing.T) {
 		t.Errorf("truncated = %t, table (-want +got):\n%s", truncated, diff)
 	}
 	if empty, _ := render(t); empty != "" {
-		t.Errorf("an empty table prints %q", empty)
+		t.Errorf("empty table prints %q, want no output", empty)
 	}
 }
 
@@ -206,7 +206,7 @@ func TestTableTruncatesByDisplayWidth(t *testing.T) {
 		got, truncated := render(t, allowed("a", path("/"+strings.Repeat(text, 100))))
 
 		if want := "/" + strings.Repeat(text, fits) + "…  Allowed"; !strings.Contains(got, want) || !truncated {
-			t.Errorf("truncated = %t, want %d times %q in:\n%s", truncated, fits, text, got)
+			t.Errorf("truncated = %t, want true and %d repetitions of %q in:\n%s", truncated, fits, text, got)
 		}
 	}
 }
@@ -245,7 +245,7 @@ func TestTableStreamsLongAnswers(t *testing.T) {
 	must.Get(table.flush())
 	got := out.String()
 	if strings.Count(got, "Allowed (200)") != requests || strings.Count(got, "\n") != requests+1 {
-		t.Errorf("got %d lines, want a header and %d complete rows", strings.Count(got, "\n"), requests)
+		t.Errorf("table has %d lines, want a header and %d complete rows", strings.Count(got, "\n"), requests)
 	}
 }
 

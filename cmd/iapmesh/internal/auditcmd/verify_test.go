@@ -16,7 +16,7 @@ func TestVerifyShowsItsProgressInOneLineOfATerminal(t *testing.T) {
 			waiting: cli.New(nil, nil, &strings.Builder{}).Await("the audit logs")}
 		m.show(collect.Progress{Node: "px-1", Records: 512})
 		if m.end(); out.String() != want {
-			t.Errorf("on a terminal: %t: %q, want %q", inPlace, out.String(), want)
+			t.Errorf("terminal = %t: progress output = %q, want %q", inPlace, out.String(), want)
 		}
 	}
 }

@@ -58,7 +58,7 @@ func TestReceiptTextNamesTheNodesThatAreBehind(t *testing.T) {
 		},
 	} {
 		if got := RolloutText(tc.rollout); got != tc.want {
-			t.Errorf("%s: %q, want %q", name, got, tc.want)
+			t.Errorf("%s: RolloutText = %q, want %q", name, got, tc.want)
 		}
 	}
 }

@@ -70,10 +70,12 @@ func TestRotationIsPolledLessOftenInLargeMeshes(t *testing.T) {
 			t.Parallel()
 			tc.follow(t)
 			if tc.err != nil || tc.polls > tc.maxPolls || tc.waited > tc.duration+tc.maxDelay {
-				t.Errorf("%d polls in %v, error %v", tc.polls, tc.waited, tc.err)
+				t.Errorf("FollowRotation made %d polls in %v, error %v; want success in at most %v polls and within %v of the rotation's end",
+					tc.polls, tc.waited, tc.err, tc.maxPolls, tc.maxDelay)
 			}
 			if tc.details != 1 || tc.output != "details\nsummary\n" {
-				t.Errorf("fetched the details %d times, and printed %q", tc.details, tc.output)
+				t.Errorf("details were fetched %d times and the output is %q; want one fetch, and the details followed by the summary",
+					tc.details, tc.output)
 			}
 		})
 	}
@@ -97,7 +99,8 @@ func TestFailedPollsDoNotEndTheWait(t *testing.T) {
 			r := polledRotation{duration: time.Minute, failures: tc.failures}
 			r.follow(t)
 			if !errors.Is(r.err, tc.want) || r.err == nil && r.waited < r.duration {
-				t.Errorf("returned %v after %v, want %v", r.err, r.waited, tc.want)
+				t.Errorf("FollowRotation returned %v after %v, want error %v (and no success before the rotation ends)",
+					r.err, r.waited, tc.want)
 			}
 		})
 	}
@@ -112,7 +115,7 @@ func TestUnfinishedRotationFails(t *testing.T) {
 	} {
 		r.follow(t)
 		if r.err == nil || !strings.Contains(r.err.Error(), want) || r.waited != 5*time.Minute {
-			t.Errorf("returned %v after %v, want %q", r.err, r.waited, want)
+			t.Errorf("FollowRotation returned %v after %v, want an error containing %q after 5m", r.err, r.waited, want)
 		}
 	}
 }
@@ -129,7 +132,7 @@ func TestRotationWarnsInEveryOutputFormat(t *testing.T) {
 				return RotationProgress{Done: true, Warning: func() string { return "skipped px-1" }}, nil
 			})
 		if err != nil || !strings.Contains(errs.String(), "warning: skipped px-1") {
-			t.Errorf("-o %s: error %v, stderr %q", format, err, errs.String())
+			t.Errorf("-o %s: error %v, stderr %q; want success and the warning \"skipped px-1\"", format, err, errs.String())
 		}
 	}
 }

@@ -17,7 +17,7 @@ func TestAScreenShowsTextAndColours(t *testing.T) {
 	} {
 		var out bytes.Buffer
 		if n, err := (sanitizer{&out}).Write([]byte(text)); n != len(text) || err != nil || out.String() != want {
-			t.Errorf("%q is shown as %q (%d, %v), want %q", text, out.String(), n, err, want)
+			t.Errorf("sanitizer turns %q into %q (n = %d, error %v), want %q", text, out.String(), n, err, want)
 		}
 	}
 }

@@ -51,7 +51,7 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 				return answer, nil
 			})
 		if err != nil && strings.Contains(c.Remedy(nil, err), "bug") {
-			t.Errorf("answer %q: %v is called a bug", answer, err)
+			t.Errorf("answer %q: the remedy for error %v calls it a bug, want an ordinary failure", answer, err)
 		}
 		return err
 	}
@@ -63,20 +63,21 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 		{"yes", keptRoute + "title: Theirs\n", "Route/kept: somebody changed it"},
 	} {
 		if err := prune(c.answer, c.meanwhile); err == nil || !strings.Contains(err.Error(), c.want) {
-			t.Errorf("%+v: %v", c, err)
+			t.Errorf("prune %+v: got error %v, want one containing %q", c, err, c.want)
 		}
 		if stored("Policy", "old-rule") == "" {
-			t.Errorf("%+v: the policy was pruned", c)
+			t.Errorf("prune %+v: Policy/old-rule was deleted, want it kept", c)
 		}
 	}
 
 	// The files delegate the zone to a team, so the team's route is not pruned, and a concurrent edit of that
 	// route is not a conflict.
 	if err := prune("yes", teamRoute+"title: Theirs\n"); err != nil || stored("Route", "shop.web") == "" {
-		t.Fatalf("got %v, want success, and the team's route to stay", err)
+		t.Fatalf("prune during an edit of the team's route: got error %v, want success and the route kept", err)
 	}
 	if policy, route := stored("Policy", "old-rule"), stored("Route", "kept"); policy != "" || !strings.Contains(route, `"New"`) {
-		t.Errorf("after a confirmed prune, the policy is %q and the route is %s", policy, route)
+		t.Errorf("after a confirmed prune: policy = %q, route = %s; want the policy deleted and the route titled New",
+			policy, route)
 	}
 
 	// The dry run's warning about the public route is printed between the check for reverts and the apply.

@@ -121,7 +121,8 @@ func TestPruneKeepsForbidsOfKeptRoute(t *testing.T) {
 				deleted, notes := f.plan(flag)
 				if !slices.Equal(deleted, []string{"Policy/other"}) ||
 					!strings.Contains(notes, "keeps Policy/guard because it has a forbid on Route/shop.hr") {
-					t.Errorf("%s, %s, %s: deletes %q:\n%s", flag, reason, scope, deleted, notes)
+					t.Errorf("%s, route traits %q, policy scope %s: deleted %q, want only Policy/other and a note that Policy/guard is kept:\n%s",
+						flag, reason, scope, deleted, notes)
 				}
 			}
 		}
@@ -155,7 +156,7 @@ func TestPruneDeletesForbidsThatNoKeptRouteNeeds(t *testing.T) {
 
 	f.inForce.Writers.Provenance = nil // A leader that runs release 0.6 sends no provenance.
 	if deleted, _ := f.plan("--prune"); slices.Contains(deleted, "Policy/on-zone") {
-		t.Errorf("without a history, --prune deletes %q", deleted)
+		t.Errorf("without provenance, --prune deletes %q, want Policy/on-zone kept", deleted)
 	}
 }
 
@@ -176,7 +177,8 @@ func TestPruneKeepsWhatKeptForbidRefersTo(t *testing.T) {
 		deleted, notes := f.plan(flag)
 		if !slices.Equal(deleted, []string{"Route/gone", "Zone/hr"}) ||
 			!strings.Contains(notes, "warning: "+flag+" keeps Route/old because Policy/guard") {
-			t.Errorf("%s deletes %q:\n%s", flag, deleted, notes)
+			t.Errorf("%s deletes %q, want Route/gone and Zone/hr, with a warning that Route/old is kept:\n%s",
+				flag, deleted, notes)
 		}
 	}
 }
@@ -198,11 +200,11 @@ func TestPruneNamesOwnersLeftoversInDelegatedZone(t *testing.T) {
 	deleted, notes := f.plan("--prune")
 	for _, name := range []string{"shop.locked", "unprefixed", "shop.removed"} {
 		if !strings.Contains(notes, "warning: Route/"+name+" is not in the files") {
-			t.Errorf("Route/%s is not named", name)
+			t.Errorf("no warning says that Route/%s is not in the files, want one", name)
 		}
 	}
 	if len(deleted) > 0 || strings.Count(notes, "warning:") != 3 {
-		t.Errorf("--prune deletes %q:\n%s", deleted, notes)
+		t.Errorf("--prune deletes %q, want no deletions and 3 warnings:\n%s", deleted, notes)
 	}
 }
 
@@ -222,12 +224,12 @@ func TestPruneCountsOtherWritersResourcesAndNamesHandovers(t *testing.T) {
 --prune-applied keeps 5 resources because they are managed by service/other (use -o wide for names)
 `
 	if _, notes := f.plan("--prune-applied"); notes != want {
-		t.Errorf("got:\n%swant:\n%s", notes, want)
+		t.Errorf("--prune-applied notes:\n%swant:\n%s", notes, want)
 	}
 
 	f.wide = true
 	if _, notes := f.plan("--prune-applied"); !strings.Contains(notes, "Route/team3, Route/team4") {
-		t.Errorf("with -o wide:\n%s", notes)
+		t.Errorf("notes with -o wide do not name Route/team3 and Route/team4:\n%s", notes)
 	}
 }
 
@@ -269,14 +271,14 @@ func TestPruneDeletesNothingThatRelease06Keeps(t *testing.T) {
 	for _, flag := range []string{"--prune", "--prune-applied"} {
 		deleted, _ := f.plan(flag)
 		if len(deleted) == 0 {
-			t.Errorf("%s deletes nothing", flag)
+			t.Errorf("%s deletes nothing, want some deletions", flag)
 		}
 
 		for _, ref := range deleted {
 			_, name, _ := strings.Cut(ref, "/")
 			name, inDelegatedZone := strings.CutPrefix(name, "shop.")
 			if keptByRelease06(flag, traitsOf[name], inDelegatedZone) {
-				t.Errorf("%s deletes %s, which is %q", flag, ref, traitsOf[name])
+				t.Errorf("%s deletes %s (traits %q), but release 0.6 keeps it", flag, ref, traitsOf[name])
 			}
 		}
 	}

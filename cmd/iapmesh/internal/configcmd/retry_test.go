@@ -30,7 +30,8 @@ func TestPreviewRetriesAfterUnrelatedChanges(t *testing.T) {
 			})
 
 		if (err == nil) != tc.ok || tc.ok && got != next {
-			t.Errorf("%s: %v, %v", name, got, err)
+			t.Errorf("%s: previewWithRetries = %v, %v; want success = %v, and on success the latest dry run",
+				name, got, err, tc.ok)
 		}
 	}
 }

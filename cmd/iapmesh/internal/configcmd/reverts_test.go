@@ -17,7 +17,7 @@ func TestRefuseRevertsSaysWhenItDoesNotRefuse(t *testing.T) {
 		check := revertCheck{refuse: true, allowed: []string{allowed}}
 		check.noteInherited(&cli.Context{Stderr: &stderr}, findings)
 		if strings.Contains(stderr.String(), "does not refuse") != want {
-			t.Errorf("--allow-revert %s: stderr is %q", allowed, stderr.String())
+			t.Errorf("--allow-revert %s: stderr = %q, want \"does not refuse\" note = %v", allowed, stderr.String(), want)
 		}
 	}
 }

@@ -33,10 +33,10 @@ func TestUndoChangesNothingAfterANoOrAnEditDuringThePrompt(t *testing.T) {
 	}
 
 	if err := undo(created, func() string { return "no" }); !errors.Is(err, cli.ErrDeclined) {
-		t.Errorf("after a no: %v", err)
+		t.Errorf("undo after answering no: got error %v, want ErrDeclined", err)
 	}
 	if !strings.Contains(stderr.String(), "warning: Zone/z is managed by Terraform") {
-		t.Errorf("the preview has no warning:\n%s", &stderr)
+		t.Errorf("undo preview lacks the warning that Terraform manages Zone/z:\n%s", &stderr)
 	}
 
 	var edited string
@@ -46,7 +46,7 @@ func TestUndoChangesNothingAfterANoOrAnEditDuringThePrompt(t *testing.T) {
 		return "yes"
 	})
 	if !strings.Contains(fmt.Sprint(err), "Zone/z: somebody changed it") {
-		t.Errorf("after an edit: %v", err)
+		t.Errorf("undo after an edit during the prompt: got error %v, want \"somebody changed it\"", err)
 	}
 
 	for _, revision := range []string{edited, created} {
@@ -62,6 +62,6 @@ func TestHistoryTableSaysWhereItEnds(t *testing.T) {
 
 	got := clitest.Render(t, func(table *cli.Table) { historyRows(table, list) })
 	if !strings.Contains(got, "baseline of 3 resources") || !strings.Contains(got, "ends at revision 1.7") {
-		t.Errorf("the table is:\n%s", got)
+		t.Errorf("history table lacks the baseline of 3 resources or the end at revision 1.7:\n%s", got)
 	}
 }

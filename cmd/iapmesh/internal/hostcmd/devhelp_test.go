@@ -17,6 +17,7 @@ func TestTheHelpOfDevNamesTheLastPort(t *testing.T) {
 	_, err := mesh.New(mesh.Config{BasePort: 65535, Binary: "x", CADir: "x", Out: io.Discard, Log: io.Discard})
 	if !strings.Contains(usage, fmt.Sprint("PORT+", last)) ||
 		!strings.Contains(fmt.Sprint(err), fmt.Sprint(65535-last)) {
-		t.Errorf("the help says %q, and the mesh: %v", usage, err)
+		t.Errorf("--base-port help = %q, error for too high a port = %v; want both to reflect the highest port, PORT+3029",
+			usage, err)
 	}
 }

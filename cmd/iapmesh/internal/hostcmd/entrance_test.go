@@ -25,7 +25,7 @@ func TestLeaveTakesTheEntranceOnlyFromTheFileOfItsNode(t *testing.T) {
 		{"/srv/plant/", file, "sites.example.com"}, {"/srv/other", file, ""}, {"/srv/plant", file + ".none", ""},
 	} {
 		if got := entranceOf(c, row.dataDir, row.file); got != row.want {
-			t.Errorf("%+v: %q", row, got)
+			t.Errorf("entranceOf(%+v) = %q, want %q", row, got, row.want)
 		}
 	}
 }
@@ -39,7 +39,7 @@ func TestTheHintAfterAFailedDryRunFitsTheWayIn(t *testing.T) {
 	} {
 		err := explainDryRun(diag.InField("join", fault.New(fault.Unavailable, "%s", c.cause)), c.entrance)
 		if got := cli.HintOf(err); !strings.Contains(got, c.want) {
-			t.Errorf("%+v: %q", c, got)
+			t.Errorf("hint for %+v = %q, want it to contain %q", c, got, c.want)
 		}
 	}
 }

@@ -19,7 +19,7 @@ func TestGarbageFor(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			t.Parallel()
 			if got := gogcFor(tc.recent, tc.base); got != tc.want {
-				t.Errorf("GOGC %d, want %d", got, tc.want)
+				t.Errorf("gogcFor = %d, want %d", got, tc.want)
 			}
 		})
 	}

@@ -27,7 +27,7 @@ func TestNoKeyStandsInTheLog(t *testing.T) {
 
 		if got := out.String(); strings.Contains(got, body[:16]) ||
 			!strings.Contains(got, id+"_[redacted]: no such file") {
-			t.Errorf("%s: %s", format, got)
+			t.Errorf("%s log = %s, want the key's secret part redacted", format, got)
 		}
 	}
 }
@@ -39,7 +39,7 @@ func TestLogExplainsThatMeshFileMustBeApplied(t *testing.T) {
 
 	mentionMeshFile(logger, filepath.Join(dir, "node.yaml"))
 	if out.Len() > 0 {
-		t.Errorf("without mesh.yaml: %s", &out)
+		t.Errorf("log without mesh.yaml = %s, want no output", &out)
 	}
 
 	if err := os.WriteFile(filepath.Join(dir, "mesh.yaml"), nil, 0o600); err != nil {
@@ -47,6 +47,6 @@ func TestLogExplainsThatMeshFileMustBeApplied(t *testing.T) {
 	}
 	mentionMeshFile(logger, filepath.Join(dir, "node.yaml"))
 	if !strings.Contains(out.String(), "iapmesh apply -f ") {
-		t.Errorf("with mesh.yaml: %s", &out)
+		t.Errorf("log with mesh.yaml = %s, want a hint to run iapmesh apply -f", &out)
 	}
 }

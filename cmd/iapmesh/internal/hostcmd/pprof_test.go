@@ -67,13 +67,13 @@ func TestRunServesProfilesWhileTheNodeCannotJoin(t *testing.T) {
 	}
 	defer conn.Close()
 	if stacks, err := goroutinesAt(c.Listen.Pprof); !strings.Contains(stacks, "iapmesh/node.(*Node).serve") {
-		t.Errorf("the profile does not show the node: %v\n%s", err, stacks)
+		t.Errorf("goroutine profile does not contain Node.serve (error %v):\n%s", err, stacks)
 	}
 
 	cancel()
 	<-exited
 	if _, err := goroutinesAt(c.Listen.Pprof); err == nil {
-		t.Error("the listener is still open after the command has returned")
+		t.Error("the pprof listener is still open after the command returned, want it closed")
 	}
 }
 
@@ -86,10 +86,10 @@ func TestProfilesOutliveTheShutdownSignal(t *testing.T) {
 	stop := must.Get(startPprof(signaled, &c, logger))
 	defer stop()
 	if _, err := goroutinesAt(c.Listen.Pprof); err != nil {
-		t.Error(err)
+		t.Errorf("fetch a profile after the shutdown signal: %v", err)
 	}
 
 	if _, err := startPprof(signaled, &c, logger); err == nil || !strings.Contains(err.Error(), "listen.pprof: ") {
-		t.Errorf("on a port that is in use: %v", err)
+		t.Errorf("startPprof on a port in use: got error %v, want one that names listen.pprof", err)
 	}
 }

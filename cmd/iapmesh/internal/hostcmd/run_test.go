@@ -26,12 +26,13 @@ func TestReloadKeepsTheFlags(t *testing.T) {
 	must.Do(t, os.WriteFile(file, []byte("name: second\nregion: us-east\n"), 0o600))
 	c, err := reload()
 	if err != nil || c.Name != "second" || c.Region != "eu-west" {
-		t.Errorf("got node %q in %q: %v", c.Name, c.Region, err)
+		t.Errorf("reload: name = %q, region = %q, error %v; want name second from the file and region eu-west from the flag",
+			c.Name, c.Region, err)
 	}
 
 	flags.file = "-"
 	if flags.reloader() != nil {
-		t.Error("standard input would be read twice")
+		t.Error("got a reloader for --config -, want none because stdin cannot be read twice")
 	}
 }
 
@@ -43,15 +44,15 @@ func TestRootIsWarnedInAnotherUsersDataDir(t *testing.T) {
 
 	warnIfRoot(logger, dir)
 	if log.Len() > 0 {
-		t.Errorf("in the user's own directory: %s", &log)
+		t.Errorf("log for the user's own data directory = %s, want no warning", &log)
 	}
 
 	if os.Geteuid() != 0 || os.Chown(dir, 54321, 54321) != nil {
-		t.Skip("only root can give a directory away")
+		t.Skip("only root can change the owner of a directory")
 	}
 	warnIfRoot(logger, dir)
 	if !strings.Contains(log.String(), "chown -R 54321 "+dir) {
-		t.Errorf("got %q", &log)
+		t.Errorf("log for another user's data directory = %q, want a warning that suggests chown -R 54321", &log)
 	}
 }
 
@@ -68,7 +69,8 @@ func TestPackageSamplePointsToSetup(t *testing.T) {
 
 		err := cmd.ExecuteContext(t.Context())
 		if got := out.String(); err == nil || !strings.Contains(got, "sudo iapmesh setup") || strings.Contains(got, "lower-case") {
-			t.Errorf("%s: %v\n%s", name, err, got)
+			t.Errorf("%s: error %v, want a failure that suggests sudo iapmesh setup and has no \"lower-case\" validation error:\n%s",
+				name, err, got)
 		}
 	}
 }

@@ -35,7 +35,8 @@ func TestMerge(t *testing.T) {
 	} {
 		got, err := kubeconfig.Merge([]byte(tc.file), []byte(prod), []byte(prod))
 		if err != nil || !strings.Contains(string(got), tc.want) || strings.Count(string(got), "name: prod") != 3 {
-			t.Errorf("%s: %v\n%s", name, err, got)
+			t.Errorf("%s: Merge error %v, want a result with three prod entries that contains %q:\n%s",
+				name, err, tc.want, got)
 		}
 	}
 }
@@ -51,7 +52,7 @@ func TestMergeRefusesToLoseEntries(t *testing.T) {
 		"kind: secret", "users: secret", "secret", "users: [secret", "users: []\n---\nusers: [secret]",
 	} {
 		if _, err := kubeconfig.Merge([]byte(file), []byte(prod)); err == nil || strings.Contains(err.Error(), "secret") {
-			t.Errorf("%s: %v", file, err)
+			t.Errorf("Merge into %q: got error %v, want an error that does not quote the file's contents", file, err)
 		}
 	}
 }
@@ -66,21 +67,21 @@ func TestAddKeepsLinksAndRespectsTheLock(t *testing.T) {
 
 	files, err := kubeconfig.Find()
 	if files.Path != link || len(files.Later) != 1 {
-		t.Fatal(files, err)
+		t.Fatalf("Find = %+v, %v; want the symlink as Path and one later file", files, err)
 	}
 
 	if err := errors.Join(files.Add([]byte(prod)), files.Add([]byte(prod))); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := os.ReadFile(file); !strings.Contains(string(got), "prod.example.com") {
-		t.Errorf("%s, %v", got, err)
+		t.Errorf("symlink target = %q (error %v), want it to contain the prod cluster", got, err)
 	}
 
 	if err := os.WriteFile(link+".lock", nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if err := files.Add([]byte(prod)); !fault.Is(err, fault.Conflict) {
-		t.Errorf("a locked file: %v", err)
+		t.Errorf("Add to a locked file: got error %v, want Conflict", err)
 	}
 }
 
@@ -92,7 +93,7 @@ func TestAddKeepsALinkToAMissingFile(t *testing.T) {
 	}
 	err := kubeconfig.Files{Path: link}.Add([]byte(prod))
 	if _, notLink := os.Readlink(link); notLink != nil || !fault.Is(err, fault.NotFound) {
-		t.Errorf("%v; the link: %v", err, notLink)
+		t.Errorf("Add error = %v, Readlink error = %v; want NotFound and the symlink intact", err, notLink)
 	}
 }
 
@@ -120,11 +121,11 @@ func TestAddHidesNothing(t *testing.T) {
 
 		err = kubeconfig.Files{Path: first, Later: []string{filepath.Join(dir, "missing"), later}}.Add([]byte(prod))
 		if (err != nil) != tc.refused {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Add error = %v, want refused = %v", name, err, tc.refused)
 		}
 
 		if got, err := os.ReadFile(first); err != nil || strings.Contains(string(got), tc.unwanted) {
-			t.Errorf("%s: %v\n%s", name, err, got)
+			t.Errorf("%s: read error %v, want the first file not to contain %q:\n%s", name, err, tc.unwanted, got)
 		}
 	}
 }
@@ -145,7 +146,7 @@ func TestAddKeepsTheOwner(t *testing.T) {
 		t.Fatal(err)
 	}
 	if uid, _, _ := system.Owner(info); uid != 1234 {
-		t.Errorf("the owner is %d", uid)
+		t.Errorf("file owner after Add = %d, want 1234", uid)
 	}
 }
 

@@ -84,10 +84,11 @@ func TestIssuer(t *testing.T) {
 			switch {
 			case c.failure != "":
 				if err == nil || !strings.Contains(err.Error(), c.failure) {
-					t.Errorf("got %v, want %q", err, c.failure)
+					t.Errorf("Issuer: got error %v, want one containing %q", err, c.failure)
 				}
 			case err != nil || got.URL != c.issuer || string(got.Keys) != c.keys:
-				t.Errorf("got %s with the keys %q (%v), want the keys %q", got.URL, got.Keys, err, c.keys)
+				t.Errorf("Issuer = %s with keys %q, error %v; want the token's issuer with keys %q",
+					got.URL, got.Keys, err, c.keys)
 			}
 		})
 	}

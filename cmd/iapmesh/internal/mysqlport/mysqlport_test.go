@@ -54,7 +54,7 @@ func logIn(t *testing.T, x *mysqlwire.Exchange, method string, prove func(method
 	payload, _ := x.Receive()
 	g, err := mysqlwire.ParseGreeting(payload)
 	if err != nil || string(g.Nonce) == nodesNonce {
-		t.Fatalf("the greeting is %+v: %v", g, err)
+		t.Fatalf("greeting = %+v, error %v; want a valid greeting whose nonce differs from the node's", g, err)
 	}
 
 	login := mysqlwire.Login{Capabilities: mysqlwire.Understood, User: "reader", Method: strings.TrimSuffix(method, "*")}
@@ -97,7 +97,7 @@ func TestOnlyAClientWithThePasswordReachesTheMesh(t *testing.T) {
 					want := typed == password && method != offered+"*"
 					if want {
 						if _, err := io.ReadFull(client, make([]byte, len("an answer"))); err != nil {
-							t.Error(err)
+							t.Errorf("read the node's answer after login: %v", err)
 						}
 					}
 
@@ -107,7 +107,8 @@ func TestOnlyAClientWithThePasswordReachesTheMesh(t *testing.T) {
 
 					if want && (end != "\x00" || !strings.HasSuffix(sent, "a command") || strings.Contains(sent, proof)) ||
 						!want && (!strings.Contains(end, "iapmesh: wrong password") || sent != "") {
-						t.Errorf("%s for %s with %q: the client gets %q, and the mesh %q", method, offered, typed, end, sent)
+						t.Errorf("client method %s, offered method %s, password %q: client got %q, node got %q; want login accepted = %v (if accepted, the node gets the command but not the proof; otherwise the client gets \"wrong password\" and the node nothing)",
+							method, offered, typed, end, sent, want)
 					}
 				})
 			}
@@ -123,7 +124,7 @@ func TestAClientReadsWhyThereIsNoTunnel(t *testing.T) {
 		go guarded.Finish(errors.New("sign in first"))
 		payload, _ := (&mysqlwire.Exchange{ReadWriter: client}).Receive()
 		if _, err := mysqlwire.ParseGreeting(payload); err == nil || err.Error() != "iapmesh: sign in first (error 1105)" {
-			t.Errorf("%v", err)
+			t.Errorf("greeting error = %v, want \"iapmesh: sign in first (error 1105)\"", err)
 		}
 	})
 }
@@ -153,6 +154,6 @@ func TestResetReachesTheClient(t *testing.T) {
 
 	_, err = client.Read(make([]byte, 1))
 	if err == nil || errors.Is(err, io.EOF) {
-		t.Errorf("the client reads %v, want a reset", err)
+		t.Errorf("client read error = %v, want a connection reset", err)
 	}
 }

@@ -72,12 +72,13 @@ func TestOnlyThePasswordOpensThePort(t *testing.T) {
 	} {
 		passed, c, _ := accept(&pgport.Port{Password: "secret"}, tc.says)
 		if passed != tc.passed || !strings.Contains(c.gets.String(), tc.gets) || c.closed != (passed == "") {
-			t.Errorf("%s: passed %q, the client gets %q, closed %v", name, passed, c.gets.String(), c.closed)
+			t.Errorf("%s: forwarded %q, client received %q, closed = %v; want %q forwarded, a reply containing %q, and a close only if nothing is forwarded",
+				name, passed, c.gets.String(), c.closed, tc.passed, tc.gets)
 		}
 	}
 
 	if a, b := pgport.New().Password, pgport.New().Password; a == b || len(a) < 20 {
-		t.Errorf("passwords %q and %q", a, b)
+		t.Errorf("generated passwords = %q and %q, want two different ones of at least 20 characters", a, b)
 	}
 }
 
@@ -94,13 +95,14 @@ func TestOnlyTheKeyOfAnOpenConnectionCancels(t *testing.T) {
 		cancel(key) + startup: cancel(key), ssl + cancel(key): cancel(key), cancel(key[:8]): "", cancel(""): "",
 	} {
 		if passed, _, _ := accept(p, says); passed != want {
-			t.Errorf("%q: passed %q", says, passed)
+			t.Errorf("client sends %q: forwarded %q, want %q", says, passed, want)
 		}
 	}
 
 	conn.Finish(errors.New("it would follow a part of a message"))
 	if passed, _, _ := accept(p, cancel(key)); passed != "" || c.gets.String() != asks+greeting {
-		t.Errorf("after the end: passed %q; the client has got %q", passed, c.gets.String())
+		t.Errorf("after Finish: forwarded %q, client received %q; want no cancel request forwarded, and only the password request and greeting received",
+			passed, c.gets.String())
 	}
 }
 
@@ -113,14 +115,14 @@ func FuzzPort(f *testing.F) {
 			return
 		}
 		if !strings.Contains(says, password) {
-			t.Errorf("%q was let in", says)
+			t.Errorf("input %q was accepted without the password", says)
 		}
 
 		for part := range slices.Chunk(answer, 7) {
 			_, _ = conn.Write(part)
 		}
 		if conn.Finish(nil); !bytes.HasSuffix(c.gets.Bytes(), answer) {
-			t.Errorf("the client gets %q", c.gets.Bytes())
+			t.Errorf("client received %q, want it to end with the server's answer %q", c.gets.Bytes(), answer)
 		}
 	})
 }

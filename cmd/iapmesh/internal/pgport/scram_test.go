@@ -59,23 +59,24 @@ func TestAKeptPasswordIsProvedBySCRAM(t *testing.T) {
 
 	sent, err := logIn(t, p, kept)
 	if err != nil || strings.Contains(sent, kept) {
-		t.Fatalf("%v, after %q", err, sent)
+		t.Fatalf("login: error %v, client sent %q; want success without the password on the wire", err, sent)
 	}
 
 	_, err = logIn(t, p, kept+"2")
 	if refused, _ := errors.AsType[*pgconn.PgError](err); refused == nil || refused.Code != "28P01" {
-		t.Errorf("with another password: %v", err)
+		t.Errorf("login with a wrong password: got error %v, want SQLSTATE 28P01", err)
 	}
 
 	for name, says := range map[string]string{"the same bytes again": sent, "the password as it is": startup + message("p", kept+"\x00")} {
 		if passed, c, _ := accept(p, says); passed != "" || !strings.Contains(c.gets.String(), "C28P01") {
-			t.Errorf("%s: passed %q, the client gets %q", name, passed, c.gets.String())
+			t.Errorf("%s: forwarded %q, client received %q; want nothing forwarded and SQLSTATE 28P01",
+				name, passed, c.gets.String())
 		}
 	}
 
 	for _, weak := range []string{"", "short", kept + "\n" + kept, kept + "ä"} {
 		if _, err := pgport.Keep(weak); err == nil {
-			t.Errorf("%q is accepted", weak)
+			t.Errorf("Keep(%q) succeeded, want the weak or malformed password rejected", weak)
 		}
 	}
 }
@@ -90,7 +91,7 @@ func FuzzSCRAM(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, first, final string) {
 		if _, _, conn := accept(p, startup+message("p", first)+message("p", final)); conn != nil {
-			t.Error("it was let in")
+			t.Error("fuzzed SCRAM messages were accepted, want the login refused")
 		}
 	})
 }

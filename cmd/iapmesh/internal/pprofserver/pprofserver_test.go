@@ -64,7 +64,7 @@ func get(url string, header map[string]string) response {
 func wantProfile(t *testing.T, r response, sampleType string) {
 	t.Helper()
 	if r.err != nil || r.status != http.StatusOK {
-		t.Fatalf("%s: status %d, error %v: %s", sampleType, r.status, r.err, r.body)
+		t.Fatalf("%s profile: status %d, error %v, want 200: %s", sampleType, r.status, r.err, r.body)
 	}
 	profile, err := io.ReadAll(must.Get(gzip.NewReader(bytes.NewReader(r.body))))
 	if err != nil || !bytes.Contains(profile, []byte(sampleType)) {
@@ -80,7 +80,7 @@ func TestListenRequiresLoopback(t *testing.T) {
 			l.Close()
 		}
 		if err == nil || !strings.Contains(err.Error(), "not a loopback address") {
-			t.Errorf("%q: got %v", address, err)
+			t.Errorf("Listen(%q): got error %v, want \"not a loopback address\"", address, err)
 		}
 	}
 }
@@ -92,7 +92,7 @@ func TestServesProfiles(t *testing.T) {
 	wantProfile(t, get(url+"/debug/pprof/heap", nil), "inuse_space")
 	wantProfile(t, get(url+"/debug/pprof/goroutine", nil), "goroutine")
 	if r := get(url, nil); !bytes.Contains(r.body, []byte("goroutine?debug=2")) {
-		t.Errorf("/ does not lead to the index: %v: %s", r.err, r.body)
+		t.Errorf("GET / (error %v) returned %s, want the pprof index", r.err, r.body)
 	}
 }
 
@@ -120,7 +120,7 @@ func TestServesOnlyLocalRequests(t *testing.T) {
 		{"Forwarded", "for=192.0.2.1", http.StatusForbidden},
 	} {
 		if r := get(url+"/debug/pprof/cmdline", map[string]string{c.header: c.value}); r.status != c.want {
-			t.Errorf("%s: %s: status %d (%v), want %d", c.header, c.value, r.status, r.err, c.want)
+			t.Errorf("request with header %s: %s: status = %d (error %v), want %d", c.header, c.value, r.status, r.err, c.want)
 		}
 	}
 }
@@ -135,7 +135,7 @@ func TestStoppingDeliversTheCPUProfileSoFar(t *testing.T) {
 		go func() { responses <- get(url+"/debug/pprof/profile?seconds=3600", nil) }()
 	}
 	if r := <-responses; r.status != http.StatusInternalServerError {
-		t.Fatalf("the second request: status %d, error %v", r.status, r.err)
+		t.Fatalf("concurrent CPU profile request: status = %d, error %v; want 500", r.status, r.err)
 	}
 
 	stop()
@@ -155,6 +155,6 @@ func TestStalledClientDoesNotBlockStopping(t *testing.T) {
 	stop()
 	must.Do(t, conn.SetReadDeadline(time.Now().Add(patience)))
 	if _, err := io.ReadAll(conn); os.IsTimeout(err) {
-		t.Error("the connection is still open")
+		t.Error("the stalled connection is still open after the server stopped, want it closed")
 	}
 }

@@ -70,7 +70,7 @@ func TestConsoleAnswersAreChecked(t *testing.T) {
 		in := interview(said)
 		_, err := in.Complete(t.Context(), &p)
 		if got := fmt.Sprint(said, err); !strings.Contains(got, want) {
-			t.Errorf("expected %q in:\n%s", want, got)
+			t.Errorf("interview output and error do not contain %q:\n%s", want, got)
 		}
 	}
 }
@@ -89,17 +89,18 @@ func TestConsoleHasOwnCertificateWithACME(t *testing.T) {
 	leaf := must.Get(tls.LoadX509KeyPair(p.ConsoleCertificate())).Leaf
 	must.Do(t, leaf.VerifyHostname("console.example.com"))
 	if leaf.IsCA || p.Console.Fingerprint != fmt.Sprintf("%x", sha256.Sum256(leaf.Raw)) {
-		t.Errorf("CA: %t, fingerprint: %s", leaf.IsCA, p.Console.Fingerprint)
+		t.Errorf("console certificate: IsCA = %t, fingerprint = %s; want a non-CA certificate and its SHA-256 fingerprint",
+			leaf.IsCA, p.Console.Fingerprint)
 	}
 
 	c, _, err := p.Compile()
 	must.Do(t, err)
 	console, owners := c.Settings.Console, []string{"email:sso/ana@example.com", "email:sso/bob@example.com", "sso/platform"}
 	if !slices.Equal(console.Owners, owners) || console.CommandLine || console.Port != 18443 {
-		t.Errorf("console settings: %+v", console)
+		t.Errorf("console settings = %+v, want owners %v, CommandLine off and port 18443", console, owners)
 	}
 	if slices.Contains(c.ACMEHosts(true), p.Console.Host) {
-		t.Error("proxies would get a certificate for the console")
+		t.Error("ACME hosts include the console host, want proxies to get no certificate for the console")
 	}
 }
 
@@ -128,7 +129,7 @@ func TestConsoleAdminErrorsDoNotBlameTheRoute(t *testing.T) {
 		in := interview(&strings.Builder{})
 		_, err := in.Complete(t.Context(), &p)
 		if got := fmt.Sprint(err); !strings.Contains(got, want) || strings.Contains(got, "allow[0]") {
-			t.Errorf("%s: %s", admin, got)
+			t.Errorf("--console-admin %s: error = %s, want it to contain %q and not allow[0]", admin, got, want)
 		}
 	}
 }

@@ -63,10 +63,10 @@ func TestNothingIsOverwritten(t *testing.T) {
 		before := files(t, &p)
 
 		if err := create(t.Context(), &p); err == nil || !strings.Contains(err.Error(), filepath.Base(name)) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("Create with an existing %s: got error %v, want one that names the file", name, err)
 		}
 		if diff := cmp.Diff(before, files(t, &p)); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("Create with an existing %s changed files (-before +after):\n%s", name, diff)
 		}
 	}
 }
@@ -84,11 +84,11 @@ func TestAFailedRunLeavesNothing(t *testing.T) {
 
 	for _, err := range []error{create(interrupted, &p), create(t.Context(), &clash)} {
 		if err == nil {
-			t.Fatal("no error")
+			t.Fatal("Create succeeded despite a canceled context or a path conflict, want an error")
 		}
 	}
 	if diff := cmp.Diff(before, files(t, &p)); diff != "" {
-		t.Fatal(diff)
+		t.Fatalf("failed Create changed files (-before +after):\n%s", diff)
 	}
 
 	p.Details.ExactGroups = true // a feature that a new node has not reported yet
@@ -97,11 +97,11 @@ func TestAFailedRunLeavesNothing(t *testing.T) {
 
 	after := files(t, &p)
 	if after["etc/node.yaml.example"] != sample || after["etc/node.yaml"] != p.NodeYAML() {
-		t.Error("the sample was not moved aside")
+		t.Error("want the sample moved to node.yaml.example and the generated config in node.yaml, but one of them differs")
 	}
 	for name, content := range after {
 		if strings.Contains(name, ".setup") || strings.Contains(content, p.ClientSecret) {
-			t.Errorf("%s is left over, or has the client secret", name)
+			t.Errorf("%s is a leftover staging file or contains the client secret, want neither", name)
 		}
 	}
 }
@@ -126,7 +126,7 @@ func TestAKilledInstallationIsUndone(t *testing.T) {
 		p, before, _ := killed(done)
 		must.Do(t, setup.Prepare(t.Context(), &p))
 		if diff := cmp.Diff(before, files(t, &p)); diff != "" {
-			t.Errorf("killed after step %d: %s", done, diff)
+			t.Errorf("killed after step %d: Prepare did not restore the files (-before +after):\n%s", done, diff)
 		}
 	}
 
@@ -137,10 +137,10 @@ func TestAKilledInstallationIsUndone(t *testing.T) {
 		before := files(t, p)
 		delete(before, "etc/.setup-unfinished")
 		if err := setup.Prepare(t.Context(), p); err == nil {
-			t.Error("a mesh that may be in use is no obstacle")
+			t.Error("Prepare succeeded on a mesh that may be in use, want an error")
 		}
 		if diff := cmp.Diff(before, files(t, p)); diff != "" {
-			t.Error(diff)
+			t.Errorf("Prepare changed the files of a mesh that may be in use (-before +after):\n%s", diff)
 		}
 	}
 }
@@ -148,7 +148,7 @@ func TestAKilledInstallationIsUndone(t *testing.T) {
 func TestRootSetsUpForTheOwnerOfTheDataDirectory(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {
-		t.Skip("only root can give files away")
+		t.Skip("only root can change the owner of files")
 	}
 
 	const service = 54321
@@ -156,7 +156,7 @@ func TestRootSetsUpForTheOwnerOfTheDataDirectory(t *testing.T) {
 	root := filepath.Dir(p.ConfigDir)
 	must.Do(t, os.Mkdir(p.DataDir, 0o700), os.Chown(p.DataDir, service, service), os.Chmod(root, 0o700))
 	if err := setup.Prepare(t.Context(), &p); err == nil || !strings.Contains(err.Error(), "cannot access") {
-		t.Errorf("in a directory of root alone: %v", err)
+		t.Errorf("Prepare under a directory that only root can access: got error %v, want \"cannot access\"", err)
 	}
 
 	must.Do(t, os.Chmod(root, 0o755), os.Chmod(filepath.Dir(root), 0o755))
@@ -192,11 +192,11 @@ func TestNoLinkIsFollowedOutOfTheDataDirectory(t *testing.T) {
 		}
 
 		if _, err := setup.InstallUpTo(&p, math.MaxInt); err == nil {
-			t.Errorf("%s: no error", link)
+			t.Errorf("install succeeded although %s is a symlink, want an error", link)
 		}
 		for _, path := range []string{filepath.Join(outside, "log"), filepath.Join(p.DataDir, "private")} {
 			if _, err := os.Lstat(path); err == nil {
-				t.Errorf("%s: %s was made", link, path)
+				t.Errorf("symlink %s: install created %s, want the link not followed", link, path)
 			}
 		}
 	}
@@ -205,7 +205,7 @@ func TestNoLinkIsFollowedOutOfTheDataDirectory(t *testing.T) {
 func TestASocketIsCheckedForTheUserOfTheNode(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {
-		t.Skip("only root sets up for another user")
+		t.Skip("only root can run setup for another user")
 	}
 
 	const service = 54321
@@ -230,7 +230,8 @@ func TestASocketIsCheckedForTheUserOfTheNode(t *testing.T) {
 		all := strings.Join(warnings, "\n")
 		if err != nil || strings.Contains(all, dir+":") != (c.dir == 0o700) ||
 			strings.Contains(all, dir) != c.warns {
-			t.Errorf("modes %o and %o: %v, warnings %q", c.dir, c.socket, err, warnings)
+			t.Errorf("directory mode %o, socket mode %o: error %v, warnings %q; want warning = %v, which blames the directory only for mode 700",
+				c.dir, c.socket, err, warnings, c.warns)
 		}
 	}
 }

@@ -180,17 +180,17 @@ func TestEachAnswerIsChecked(t *testing.T) {
 			}
 
 			if (err != nil) != (c.fails != "") || err != nil && !strings.Contains(err.Error(), c.fails) {
-				t.Errorf("error %v, want %q", err, c.fails)
+				t.Errorf("Complete error = %v, want one containing %q (empty means success)", err, c.fails)
 			}
 			if !strings.Contains(strings.Join(warnings, "\n"), c.warns) {
-				t.Errorf("warnings %q, want %q", warnings, c.warns)
+				t.Errorf("warnings = %q, want one containing %q", warnings, c.warns)
 			}
 			if !strings.Contains(said.String(), c.reports) {
-				t.Errorf("it does not say %q:\n%s", c.reports, said)
+				t.Errorf("interview output does not contain %q:\n%s", c.reports, said)
 			}
 			for _, text := range []string{"the-secret", c.doesNotReport} {
 				if text != "" && strings.Contains(said.String(), text) {
-					t.Errorf("it says %q:\n%s", text, said)
+					t.Errorf("interview output contains %q, want it absent:\n%s", text, said)
 				}
 			}
 		})
@@ -216,7 +216,7 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 	in := interview(&strings.Builder{})
 	in.Ask = func(prompt string, _ bool) (string, error) {
 		if len(script) == 0 || script[0][0] != prompt {
-			t.Fatalf("it asks %q, want %q", prompt, script)
+			t.Fatalf("prompt = %q, want the first of the remaining script %q", prompt, script)
 		}
 		answer := script[0][1]
 		script = script[1:]
@@ -226,7 +226,8 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 	warnings, err := in.Complete(t.Context(), &p)
 	must.Do(t, err)
 	if len(script) > 0 || !strings.Contains(strings.Join(warnings, "\n"), "is not responding") {
-		t.Errorf("not asked: %q; warnings: %q", script, warnings)
+		t.Errorf("unused prompts = %q, warnings = %q; want all prompts used and an \"is not responding\" warning",
+			script, warnings)
 	}
 
 	c, _, err := p.Compile()
@@ -235,7 +236,7 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 	got := [][]string{allow[0].Domains, allow[1].Emails, allow[2].Groups, c.Providers["sso"].OIDC.Scopes}
 	want := [][]string{{"example.com"}, {"bob@example.org"}, {`sso/R&D: "x" #1`}, {"openid", "email", "profile", "groups"}}
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("allowed domains, emails, groups and OIDC scopes (-want +got):\n%s", diff)
 	}
 }
 
@@ -246,14 +247,15 @@ func TestEveryoneIsRefusedWhereAnybodyGetsAnAccount(t *testing.T) {
 	in := interview(&strings.Builder{})
 	in.IgnoreChecks = true
 	if _, err := in.Complete(t.Context(), &p); err != nil {
-		t.Errorf("a company's own server: %v", err)
+		t.Errorf("--allow everyone with a self-hosted GitHub server: got error %v, want success", err)
 	}
 
 	for _, open := range []setup.Plan{{Provider: "github"}, {Provider: "google"}, {Provider: "oidc", Issuer: "https://gitlab.com"},
 		{Provider: "entra", Issuer: "https://login.microsoftonline.com/common/v2.0"}} {
 		open.Allow = setup.Everyone
 		if err := setup.CheckAllow(t.Context(), &open); err == nil || !strings.Contains(err.Error(), "anyone can create an account") {
-			t.Errorf("%s %s: %v", open.Provider, open.Issuer, err)
+			t.Errorf("--allow everyone with provider %s, issuer %q: got error %v, want \"anyone can create an account\"",
+				open.Provider, open.Issuer, err)
 		}
 	}
 }
@@ -262,7 +264,7 @@ func TestBareNameIsReportedAsAGroup(t *testing.T) {
 	t.Parallel()
 	found, err := setup.DescribeAllow(t.Context(), offlinePlan("ana"))
 	if err != nil || !strings.Contains(found, "the group okta/ana") {
-		t.Errorf("got %q, %v", found, err)
+		t.Errorf("DescribeAllow(ana) = %q, %v; want it to mention the group okta/ana", found, err)
 	}
 }
 
@@ -273,11 +275,12 @@ func TestGroupsScopeIsRequestedIfAccepted(t *testing.T) {
 	must.Do(t, setup.CheckAllow(t.Context(), &accepts))
 	must.Do(t, setup.CheckAllow(t.Context(), &rejects))
 	if !slices.Contains(accepts.Details.Scopes, "groups") || rejects.Details.Scopes != nil {
-		t.Errorf("scopes are %q if accepted, and %q if rejected", accepts.Details.Scopes, rejects.Details.Scopes)
+		t.Errorf("scopes = %q when the provider accepts groups and %q when it rejects it; want groups in the first and nil for the second",
+			accepts.Details.Scopes, rejects.Details.Scopes)
 	}
 
 	rejects.Allow = "group:staff"
 	if err := setup.CheckAllow(t.Context(), &rejects); err == nil {
-		t.Error("a group rule is accepted although the scope is rejected")
+		t.Error("CheckAllow accepted a group rule although the provider rejects the groups scope, want an error")
 	}
 }

@@ -82,7 +82,7 @@ func (s *joinScene) complete(j *setup.Joining) (warnings string, err error) {
 func (s *joinScene) refuses(j *setup.Joining, says string) {
 	s.t.Helper()
 	if _, err := s.complete(j); err == nil || !strings.Contains(err.Error(), says) {
-		s.t.Errorf("want %q: %v", says, err)
+		s.t.Errorf("join interview: want an error containing %q, got %v", says, err)
 	}
 }
 
@@ -103,7 +103,7 @@ func (s *joinScene) joins(j *setup.Joining) *iapmeshv1.Node {
 	go func() { ended <- n.Run(ctx) }()
 
 	var joined *iapmeshv1.Node
-	s.Eventually("that the node is active", func() bool {
+	s.Eventually("the joined node is active", func() bool {
 		for _, n := range s.Key(j.Key.ID()).Nodes {
 			if n.Name == j.Name && n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
 				joined = n
@@ -157,17 +157,18 @@ func TestJoinAsksOnlyWhatTheKeyDoesNotSay(t *testing.T) {
 		warnings, err := in.CompleteJoin(t.Context(), j)
 		if diff := cmp.Diff(append([]string{"Provisioning", "Provisioning"}, c.prompts...), prompts); diff != "" ||
 			err != nil || len(warnings) > 0 {
-			t.Fatalf("%v, %q: %s\n%s", err, warnings, diff, &s.said)
+			t.Fatalf("CompleteJoin: error %v, warnings %q, want neither; prompts (-want +got): %s\n%s",
+				err, warnings, diff, &s.said)
 		}
 
 		if yaml := j.NodeYAML(); strings.Contains(yaml, "tls") || strings.Contains(yaml+s.said.String(), text[22:40]) {
-			t.Errorf("a certificate, or the key:\n%s\n%s", yaml, &s.said)
+			t.Errorf("node.yaml or the output contains TLS settings or the key's secret, want neither:\n%s\n%s", yaml, &s.said)
 		}
 		if uses := s.Key(c.key.ID).Key.Uses; uses != 0 {
-			t.Errorf("setup has taken %d uses", uses)
+			t.Errorf("key uses after the interview = %d, want 0", uses)
 		}
 		if n := s.joins(j); n.Addresses.DialOut != (n.Region == "plant") || n.Private != n.Addresses.DialOut {
-			t.Errorf("%v", n)
+			t.Errorf("joined node = %v, want DialOut and Private set only in region plant", n)
 		}
 	}
 }
@@ -194,7 +195,7 @@ func TestJoinFindsASlipBeforeTheKeyIsUsed(t *testing.T) {
 		s.refuses(j, says)
 	}
 	if uses := s.Key(key.ID).Key.Uses; uses != 0 {
-		t.Errorf("setup has taken %d uses", uses)
+		t.Errorf("key uses after the refused interviews = %d, want 0", uses)
 	}
 
 	s.refuses(s.joining(s.key("far", func(r *iapmeshv1.IssueKeyRequest) { r.SourceCidrs = []string{"192.0.2.0/24"} })),
@@ -256,7 +257,8 @@ func TestJoinSaysWhetherTheMeshReachesTheMachine(t *testing.T) {
 	s.refuses(withAddress("127.0.0.2"), "the mesh cannot reach 127.0.0.2:")
 	if warnings, err := s.complete(withAddress("127.0.0.1")); err != nil ||
 		!strings.Contains(warnings, "cannot determine whether the mesh can reach") || strings.Contains(s.said.String(), reaches) {
-		t.Errorf("an address from which it has not called: %v\n%s", err, &s.said)
+		t.Errorf("advertised address differs from the source address: error %v, want success with a warning that reachability cannot be determined:\n%s",
+			err, &s.said)
 	}
 
 	control := s.joining(s.key("control", func(r *iapmeshv1.IssueKeyRequest) {
@@ -264,17 +266,17 @@ func TestJoinSaysWhetherTheMeshReachesTheMachine(t *testing.T) {
 	}))
 	if _, err := s.complete(control); err != nil || !strings.Contains(s.said.String(),
 		reaches+" at "+control.ListenMesh+" (TCP), "+control.ListenGossip+" (TCP), "+control.ListenGossip+" (UDP)") {
-		t.Errorf("a control node: %v\n%s", err, &s.said)
+		t.Errorf("control node: error %v, want success and its mesh and gossip ports reported reachable:\n%s", err, &s.said)
 	}
 	control.Address = setup.NoAddress
 	s.refuses(control, "only proxy-only nodes")
 
 	site := withAddress("")
 	if warnings, err := s.complete(site); err != nil || !strings.Contains(warnings, "behind NAT") {
-		t.Fatalf("behind NAT: %v\n%s", err, &s.said)
+		t.Fatalf("site behind NAT: error %v, want success with a \"behind NAT\" warning:\n%s", err, &s.said)
 	}
 	if n := s.joins(site); !n.Addresses.DialOut {
-		t.Errorf("behind NAT: %v", n)
+		t.Errorf("node behind NAT = %v, want DialOut set", n)
 	}
 }
 
@@ -299,7 +301,7 @@ func TestAControlNodeThatDoesNotLeadAnswersWhileItsViewIsCurrent(t *testing.T) {
 	second := s.AddNode("ap-south", "control")
 	j := s.joining(s.IssuePrivateKey("plant", "plant-*"))
 	j.Mesh = []string{second.API()}
-	s.Eventually("that the second control node accepts the key", func() bool {
+	s.Eventually("the second control node accepts the key", func() bool {
 		_, err := s.complete(j)
 		return err == nil
 	})
@@ -326,10 +328,11 @@ func TestJoinAsksForTheCertificatesThatTheMeshLacks(t *testing.T) {
 	s.obtainCertificates(", hosts: [auth.localhost]")
 	s.certify(j, nodetest.EchoHost)
 	if warnings, err := s.complete(j); err != nil || !strings.Contains(warnings, "does not cover billing.localhost:") {
-		t.Fatalf("%v: %s", err, warnings)
+		t.Fatalf("join interview: error %v, warnings %q; want success with a warning that billing.localhost is not covered",
+			err, warnings)
 	}
 	if n := s.joins(j); n.Addresses.Proxy != j.ListenProxy || !strings.Contains(j.NodeYAML(), "tls.crt") {
-		t.Errorf("%v\n%s", n, j.NodeYAML())
+		t.Errorf("joined node = %v, want the configured proxy address, and tls.crt in node.yaml:\n%s", n, j.NodeYAML())
 	}
 }
 
@@ -352,11 +355,11 @@ func TestJoinOverwritesNothing(t *testing.T) {
 		_, written := setup.WriteJoin(t.Context(), j)
 		for _, err := range []error{setup.PrepareJoin(j), written} {
 			if err == nil || !strings.Contains(err.Error(), filepath.Base(name)) {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("join with an existing %s: got error %v, want one that names the file", name, err)
 			}
 		}
 		if diff := cmp.Diff(before, files(t, &j.Plan)); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("join with an existing %s changed files (-before +after):\n%s", name, diff)
 		}
 	}
 }
@@ -377,7 +380,8 @@ func TestOnlyTheUserOfTheNodeReadsItsKey(t *testing.T) {
 	info, err := os.Stat(j.KeyPath())
 	must.Do(t, err)
 	if info.Mode() != 0o600 || int(info.Sys().(*syscall.Stat_t).Uid) != user || read(t, written.Example) != sample {
-		t.Errorf("mode %v, %+v", info.Mode(), info.Sys())
+		t.Errorf("key file mode = %v, stat = %+v; want mode 0600, owner %v, and the sample config kept as the example",
+			info.Mode(), info.Sys(), user)
 	}
 }
 
@@ -408,18 +412,19 @@ func TestJoinWithAKeyThatDemandsAToken(t *testing.T) {
 	stranger := s.joining(key)
 	request := enroll.Request{Addresses: stranger.Mesh, Secret: secret}
 	if got, err := request.Check(t.Context(), &iapmeshv1.CheckJoinBody{}, nodetest.Patience); !fault.Is(err, fault.Denied) {
-		t.Errorf("without a token: %v, %v", got, err)
+		t.Errorf("join check without a token = %v, %v; want Denied", got, err)
 	}
 
 	byFile, byCommand := withToken("pods"), withToken("pods")
 	byCommand.Name, byCommand.Token = "px-2", node.JoinToken{Command: []string{"sh", "-c", "cat '" + byCommand.Token.File + "'"}}
 	for _, j := range []*setup.Joining{byFile, byCommand} {
 		if warnings, err := s.complete(j); err != nil || warnings != "" {
-			t.Fatalf("%v: %s", err, warnings)
+			t.Fatalf("join interview with a token: error %v, warnings %q; want neither", err, warnings)
 		}
 		if n := s.joins(j); n.Voucher == nil || len(files(t, &j.Plan)["etc/join.key"]) > 0 ||
 			!strings.Contains(read(t, j.NodeFile()), "{text: "+secret.String()) {
-			t.Errorf("%v\n%s", n, j.NodeYAML())
+			t.Errorf("joined node = %v, want a voucher, no join.key file, and the provisioning key inline in node.yaml:\n%s",
+				n, j.NodeYAML())
 		}
 	}
 	s.refuses(byFile, "the token has admitted another node")
@@ -439,7 +444,8 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 	direct := s.joining(key)
 	if warnings, err := s.complete(direct); err != nil || !strings.Contains(warnings, "cannot use the mesh's tunnel endpoint") ||
 		strings.Contains(direct.NodeYAML(), "entrance") {
-		t.Errorf("an entrance that does not answer: %v: %s", err, warnings)
+		t.Errorf("unresponsive tunnel endpoint: error %v, warnings %q; want a warning and no entrance in node.yaml",
+			err, warnings)
 	}
 
 	setEntrance(behindNAT(t, entrance))
@@ -447,7 +453,8 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 	bound.Address = setup.NoAddress
 	if warnings, err := s.complete(bound); err != nil || !strings.Contains(warnings, "source_cidrs") ||
 		strings.Contains(bound.NodeYAML(), "entrance") {
-		t.Errorf("an entrance at which the key does not admit this machine: %v: %s", err, warnings)
+		t.Errorf("tunnel endpoint outside the key's source_cidrs: error %v, warnings %q; want a warning and no entrance in node.yaml",
+			err, warnings)
 	}
 
 	setEntrance(entrance)
@@ -456,7 +463,8 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 	for _, j := range []*setup.Joining{told, found} {
 		warnings, err := s.complete(j)
 		if yaml := j.NodeYAML(); err != nil || !strings.Contains(yaml, `entrance: "`+entrance) || strings.Contains(yaml, "addresses") {
-			t.Fatalf("%v: %s\n%s", err, warnings, yaml)
+			t.Fatalf("working tunnel endpoint: error %v, warnings %q; want the entrance and no addresses in node.yaml:\n%s",
+				err, warnings, yaml)
 		}
 		s.joins(j)
 	}
@@ -467,13 +475,14 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 		{}, {Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, MeshAddress: told.ListenMesh, Nonce: make([]byte, 16)},
 	} {
 		if _, err := request.Check(t.Context(), body, nodetest.Patience); err == nil || !strings.Contains(err.Error(), "(entrance) only accepts") {
-			t.Errorf("%v over the entrance: %v", body, err)
+			t.Errorf("join check %v through the tunnel endpoint: got error %v, want \"(entrance) only accepts\"", body, err)
 		}
 	}
 
 	about, err := request.Check(t.Context(), &iapmeshv1.CheckJoinBody{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}, nodetest.Patience)
 	must.Do(t, err)
 	if len(about.HostsWithoutAcme)+len(about.MeshRegions)+len(about.ControlNodes) > 0 {
-		t.Errorf("a private key learns: %v", about.CheckJoinResponse)
+		t.Errorf("join check with a private proxy's key = %v, want no hosts, regions or control nodes disclosed",
+			about.CheckJoinResponse)
 	}
 }

@@ -52,7 +52,8 @@ func TestOpenChangesOnlyTheAddresses(t *testing.T) {
 				must.Do(t, err)
 				if diff := cmp.Diff(strings.ReplaceAll(head+c.after, "\n", newline), read(t, file)); diff != "" ||
 					len(opened.Changes) > 0 != changes {
-					t.Errorf("%s: %v: %s", name, opened.Changes, diff)
+					t.Errorf("%s: reported changes = %v, want some only on the first run; node.yaml (-want +got):\n%s",
+						name, opened.Changes, diff)
 				}
 			}
 		}
@@ -84,7 +85,7 @@ func TestOpenAdvertisesOwnHTTPSListener(t *testing.T) {
 			}
 
 			if got := read(t, file); !strings.Contains(got, `proxy: "`+c.after+`"`) {
-				t.Errorf("expected advertise.proxy %s:\n%s", c.after, got)
+				t.Errorf("node.yaml does not set advertise.proxy to %s:\n%s", c.after, got)
 			}
 		})
 	}
@@ -108,7 +109,8 @@ func TestOpenKeepsOwnerModeAndLink(t *testing.T) {
 	must.Do(t, err)
 	if info.Mode() != 0o640 || int(info.Sys().(*syscall.Stat_t).Gid) != group ||
 		!strings.Contains(read(t, p.NodeFile()), `mesh: "192.0.2.1:7443"`) {
-		t.Errorf("mode %v, %+v:\n%s", info.Mode(), info.Sys(), read(t, p.NodeFile()))
+		t.Errorf("node.yaml mode = %v, stat = %+v; want mode 0640, the same group, and the new mesh address:\n%s",
+			info.Mode(), info.Sys(), read(t, p.NodeFile()))
 	}
 }
 
@@ -123,14 +125,14 @@ func TestOpenWarnsOfAnAddressOfAnotherMachine(t *testing.T) {
 	}
 
 	if !warns("203.0.113.213") {
-		t.Error("no warning")
+		t.Error("no warning for 203.0.113.213, want \"not a local address\"")
 	}
 
 	own, err := net.InterfaceAddrs()
 	must.Do(t, err)
 	for _, address := range own {
 		if n, ok := address.(*net.IPNet); ok && n.IP.IsGlobalUnicast() && warns(n.IP.String()) {
-			t.Errorf("a warning for %s", n.IP)
+			t.Errorf("got a \"not a local address\" warning for the local address %s, want none", n.IP)
 		}
 	}
 }
@@ -147,7 +149,7 @@ func TestOpenWarnsIfTheProfileLosesItsAddress(t *testing.T) {
 		must.Do(t, err)
 
 		if strings.Contains(strings.Join(opened.Warnings, "\n"), "control_nodes") != want {
-			t.Errorf("--listen-mesh %q: warnings %q", listen, opened.Warnings)
+			t.Errorf("--listen-mesh %q: warnings = %q, want control_nodes warning = %v", listen, opened.Warnings, want)
 		}
 	}
 }
@@ -169,7 +171,8 @@ func TestOpenRefusesAndChangesNothing(t *testing.T) {
 		write(t, file, c.yaml)
 
 		if _, err := open(t, file, c.address); err == nil || !strings.Contains(err.Error(), c.says) || read(t, file) != c.yaml {
-			t.Errorf("want %q: %v\n%s", c.says, err, read(t, file))
+			t.Errorf("Open: want an error containing %q and an unchanged file, got error %v and file:\n%s",
+				c.says, err, read(t, file))
 		}
 	}
 }

@@ -29,7 +29,7 @@ func TestSetupOpensOrMentionsPort80(t *testing.T) {
 			t.Errorf("%s: listen.http is %q, want %q: %v", name, config.Listen.HTTP, tc.want, err)
 		}
 		if got := p.PlainHTTP(); !strings.Contains(got, tc.says) || (got == "") != (tc.says == "") {
-			t.Errorf("%s: setup says %q, want %q", name, got, tc.says)
+			t.Errorf("%s: PlainHTTP = %q, want it to contain %q (or be empty if that is empty)", name, got, tc.says)
 		}
 	}
 }

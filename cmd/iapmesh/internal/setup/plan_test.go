@@ -21,11 +21,11 @@ func checkRules(t *testing.T, rules map[string]string) {
 	for allow, want := range rules {
 		config, _, err := offlinePlan(allow).Compile()
 		if err != nil {
-			t.Errorf("%s: %v", allow, err)
+			t.Errorf("compile with --allow %q: %v", allow, err)
 			continue
 		}
 		if got := string(must.Get(json.Marshal(config.Route("app").Allow))); got != want {
-			t.Errorf("%s: got %s, want %s", allow, got, want)
+			t.Errorf("--allow %q: rules = %s, want %s", allow, got, want)
 		}
 	}
 }
@@ -72,12 +72,12 @@ func TestAllowAcceptsTheConsolesForms(t *testing.T) {
 		"okta/eng,example.com": "a list can contain only",
 	} {
 		if err := setup.CheckAllow(t.Context(), offlinePlan(allow)); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: got %v, want %q", allow, err, want)
+			t.Errorf("--allow %q: got error %v, want one containing %q", allow, err, want)
 		}
 	}
 
 	padded := &setup.Plan{Provider: "github", Allow: " everyone "}
 	if err := setup.CheckAllow(t.Context(), padded); err == nil || !strings.Contains(err.Error(), "anyone can create") {
-		t.Errorf("everyone with spaces around it: %v", err)
+		t.Errorf("--allow \" everyone \" with GitHub: got error %v, want \"anyone can create\"", err)
 	}
 }

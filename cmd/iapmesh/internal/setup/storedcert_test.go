@@ -47,7 +47,7 @@ func TestCertificateFromPromptIsOnlyStored(t *testing.T) {
 
 	for name, content := range files(t, &p) {
 		if strings.HasPrefix(name, "etc/") && strings.Contains(name+content, "tls.") {
-			t.Errorf("%s is or refers to a certificate file", name)
+			t.Errorf("%s is or refers to a certificate file, want the certificate only in the mesh's state", name)
 		}
 	}
 

@@ -35,7 +35,7 @@ func TestFirstCollectionRestoresDefault(t *testing.T) {
 	runtime.GC()
 	for deadline := time.Now().Add(time.Minute); currentGOGC() != 100; runtime.Gosched() {
 		if time.Now().After(deadline) {
-			t.Fatalf("GOGC is still %d after a collection", currentGOGC())
+			t.Fatalf("GOGC is still %d after a collection, want 100", currentGOGC())
 		}
 	}
 }

@@ -21,7 +21,7 @@ func TestNobodyElseGetsThePasswordAtLocalhost(t *testing.T) {
 	at := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: thief.Addr().(*net.TCPAddr).Port}
 	p := &localPort{listener: listenerAt{at: at}, guard: pgport.New()}
 	if _, err := p.serveOtherLocalhost(t.Context()); !errors.Is(err, syscall.EADDRINUSE) {
-		t.Errorf("beside another listener: %v", err)
+		t.Errorf("serveOtherLocalhost with [::1] taken by another listener: got error %v, want EADDRINUSE", err)
 	}
 }
 

@@ -25,7 +25,8 @@ func TestReport(t *testing.T) {
 		var out strings.Builder
 		err := report(&out, []comparison{{"a", first}, {"b", fine}})
 		if out.String() != want+"b: compatible\n" || (err == nil) != (want == "a: compatible\n") {
-			t.Errorf("printed %q and returned %v, want %q", out.String(), err, want)
+			t.Errorf("report printed %q and returned %v; want the first lines %q, and an error unless all are compatible",
+				out.String(), err, want)
 		}
 	}
 }
@@ -44,11 +45,11 @@ func TestFindingsOfAPIDiff(t *testing.T) {
 	source := &tree{dir: dir, work: dir}
 	found, err := goBreaks(t.Context(), apidiff, source, source)
 	if err != nil || !slices.Equal(found, []string{"- ./node.Run: removed"}) {
-		t.Errorf("got %q, %v", found, err)
+		t.Errorf("goBreaks = %q, %v; want only the removal of node.Run", found, err)
 	}
 
 	if _, err := goBreaks(t.Context(), filepath.Join(dir, "missing"), source, source); err == nil {
-		t.Error("no error without apidiff")
+		t.Error("goBreaks succeeded without an apidiff binary, want an error")
 	}
 }
 
@@ -56,11 +57,12 @@ func TestUnlistedNameFailsTheCheck(t *testing.T) {
 	t.Parallel()
 	var out strings.Builder
 	if err := reportNewNames(&out, nil); err != nil {
-		t.Errorf("without a finding: %v", err)
+		t.Errorf("reportNewNames without findings: got error %v, want none", err)
 	}
 
 	err := reportNewNames(&out, []string{"node.Run: is new"})
 	if err == nil || !strings.Contains(err.Error(), newNamesFile) || !strings.Contains(out.String(), "node.Run") {
-		t.Errorf("printed %q and returned %v", out.String(), err)
+		t.Errorf("reportNewNames printed %q and returned %v; want node.Run printed, and an error that names the list file",
+			out.String(), err)
 	}
 }

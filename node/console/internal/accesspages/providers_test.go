@@ -26,7 +26,7 @@ func TestAProviderIsGreenOnlyIfItHasAnswered(t *testing.T) {
 	} {
 		r := &web.Request{NoLeader: tc.noLeader}
 		if got := providerHealth(r, tc.answer, tc.problems); got.State != tc.want {
-			t.Errorf("%s: %+v, want %s", name, got, tc.want)
+			t.Errorf("%s: providerHealth = %+v, want state %s", name, got, tc.want)
 		}
 	}
 }

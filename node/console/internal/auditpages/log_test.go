@@ -30,7 +30,7 @@ func TestDaysBeginAndEndInTheirZone(t *testing.T) {
 			got = err.Error()
 		}
 		if !strings.Contains(got, want) {
-			t.Errorf("%q: got %s, want %s", in, got, want)
+			t.Errorf("daysOf(%q) = %s, want %s", in, got, want)
 		}
 	}
 }
@@ -54,7 +54,8 @@ func TestAnExportThatLacksRecordsSaysSoInItsNameAndItsFirstRow(t *testing.T) {
 		named := strings.Contains(w.Header().Get("Content-Disposition"), "INCOMPLETE")
 		if named != (want != "") || strings.Contains(first, ",INCOMPLETE,") != named ||
 			!strings.Contains(first, want) {
-			t.Errorf("want %q: %v: %s", want, w.Header(), w.Body)
+			t.Errorf("want the first row to contain %q, and the INCOMPLETE mark only if records are missing; got headers %v and body %s",
+				want, w.Header(), w.Body)
 		}
 	}
 }
@@ -68,7 +69,8 @@ func TestAnExportLeavesOutTheOutputOfTerminals(t *testing.T) {
 		writeExport(r, &access.Found{Records: []access.Record{output}, Matches: matches}, nil, "iapmesh")
 		file := w.Body.String()
 		if strings.Count(file, "\n") != lines || strings.Contains(file, "INCOMPLETE") != (matches > 1) {
-			t.Errorf("of %d records: %s", matches, file)
+			t.Errorf("export with %d matches = %s, want %d lines, marked INCOMPLETE only if records are missing",
+				matches, file, lines)
 		}
 	}
 }
@@ -82,7 +84,7 @@ func TestANodeMakesOneExportAtATime(t *testing.T) {
 
 	h.exportAuditLog(r)
 	if !strings.Contains(w.Body.String(), "export is running") {
-		t.Errorf("%d: %s", w.Code, w.Body)
+		t.Errorf("second export: status %d, body %s; want \"export is running\"", w.Code, w.Body)
 	}
 }
 
@@ -93,6 +95,6 @@ func TestHeadingCountsARelayedRequestOnce(t *testing.T) {
 	}
 
 	if got := countOfEntries(&access.Found{Records: []access.Record{decision("a"), decision("b")}, Matches: 2}); got != "1 entry" {
-		t.Errorf("the heading is %q", got)
+		t.Errorf("countOfEntries = %q, want \"1 entry\"", got)
 	}
 }

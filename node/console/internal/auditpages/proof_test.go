@@ -27,6 +27,6 @@ func TestTheProofAsksTheLeaderRightAfterARestart(t *testing.T) {
 
 	_, err := acceptedLosses(r)
 	if err != nil || l.calls != 1 {
-		t.Errorf("%d calls: %v", l.calls, err)
+		t.Errorf("acceptedLosses made %d calls to the leader, error %v; want 1 call", l.calls, err)
 	}
 }

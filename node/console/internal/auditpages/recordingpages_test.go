@@ -47,7 +47,7 @@ func TestRecordingPager(t *testing.T) {
 			got += " " + link.Text + "=" + link.Link
 		}
 		if got != want {
-			t.Errorf("from piece %d: got %q, want %q", from, got, want)
+			t.Errorf("pager from piece %d = %q, want %q", from, got, want)
 		}
 	}
 }
@@ -58,7 +58,7 @@ func TestRecordingPageCountIsBounded(t *testing.T) {
 	feedOutput(o.add, false, slices.Repeat([]string{strings.Repeat("a", maxReadAhead/32)}, 40)...)
 
 	if got := o.pager(2, strconv.Itoa).Text; got != "Page 1 of at least 32" {
-		t.Errorf("the pager says %q", got)
+		t.Errorf("pager text = %q, want \"Page 1 of at least 32\"", got)
 	}
 }
 
@@ -71,7 +71,7 @@ func TestRecordingLengthExcludesALateEnd(t *testing.T) {
 	}
 
 	if o.activity != time.Minute {
-		t.Errorf("the length is %s, want 1m", o.activity)
+		t.Errorf("recording length = %s, want 1m", o.activity)
 	}
 }
 
@@ -91,7 +91,7 @@ func TestRecordingSearchFindsRenderedTextOnItsPage(t *testing.T) {
 	slices.Sort(got)
 	want := []string{"0:00, page 1|İ needle|", "0:00, page 3|NEEDLE|", "0:00, page 4|needle|Erased"}
 	if !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("search results = %q, want %q", got, want)
 	}
 }
 
@@ -109,13 +109,15 @@ func TestRecordingSearchIsBoundedAndContinues(t *testing.T) {
 	results := s.results(func(pairs ...string) string { return strings.Join(pairs, "=") })
 	if results.Caption != "300 matching lines from 0:00 to 0:00. Showing the first 200." ||
 		results.Pages.Next.Link != "piece=2" || !strings.HasSuffix(s.matches[0].excerpt, "…") {
-		t.Errorf("got %q, %q and the excerpt %q", results.Caption, results.Pages.Next.Link, s.matches[0].excerpt)
+		t.Errorf("caption = %q, next link = %q, excerpt = %q; want 200 of 300 matches, a link to piece=2 and a truncated excerpt",
+			results.Caption, results.Pages.Next.Link, s.matches[0].excerpt)
 	}
 
 	rest := newRecordingSearch("x", s.next)
 	feedOutput(rest.add, false, texts...)
 	if rest.total != 1 || rest.matches[0].piece != 3 || rest.next != 0 {
-		t.Errorf("the rest has %v, and continues at %d", rest.matches, rest.next)
+		t.Errorf("continued search: matches = %v, next piece = %d; want one match in piece 3 and no next piece",
+			rest.matches, rest.next)
 	}
 }
 
@@ -137,7 +139,7 @@ func TestRecordingOfALostProxyIsNotShownAsOpen(t *testing.T) {
 		{"removed", -time.Second, "Ended, time unknown"},
 	} {
 		if got := connectedFor(r, recordings.Recording{Node: c.node, Time: began}, began.Add(c.started)); got.Text != c.want {
-			t.Errorf("%+v: got %q", c, got.Text)
+			t.Errorf("case %+v: connectedFor = %q, want %q", c, got.Text, c.want)
 		}
 	}
 }
@@ -147,7 +149,7 @@ func TestAWideTerminalGetsTheWholePage(t *testing.T) {
 	for columns, want := range map[int64]bool{100: false, 101: true} {
 		page := recordingPage{Film: &replay.Film{Frames: [][]int64{{0, 80}, {1, columns}, {2, 80}}}}
 		if page.Wide() != want {
-			t.Errorf("%d columns: wide is not %t", columns, want)
+			t.Errorf("with %d columns, Wide should be %t but is not", columns, want)
 		}
 	}
 }
@@ -176,10 +178,11 @@ func TestALongRecordingHasParts(t *testing.T) {
 
 		rendered, next, halted := renderPart(pieces, 0)
 		if rendered > c.most || next != rendered+1 || halted != c.halts {
-			t.Errorf("%s: %d pieces are rendered, the next is %d, halted: %t", name, rendered, next, halted)
+			t.Errorf("%s: rendered %d pieces, next = %d, halted = %t; want at most %d, next right after them, halted = %v",
+				name, rendered, next, halted, c.most, c.halts)
 		}
 		if last, next, _ := renderPart(pieces, len(pieces)); last != 1 || next != 0 {
-			t.Errorf("%s: the last part has %d pieces, and leads to %d", name, last, next)
+			t.Errorf("%s: the last part has %d pieces and next = %d, want 1 and 0", name, last, next)
 		}
 	}
 }

@@ -28,7 +28,8 @@ func TestChangeRowIsASentenceWithALinkToItsFields(t *testing.T) {
 
 	activity, answer := rows.Rows[0].Cells[2], rows.Rows[0].Cells[3]
 	if activity.Text != "Blocked dave@example.com: left after 1h0m0s" || activity.Small != "Account sso/dave" {
-		t.Errorf("activity = %+v", activity)
+		t.Errorf("activity cell = %+v, want a sentence that dave@example.com was blocked, with the account sso/dave",
+			activity)
 	}
 	if want := "/audit/record?at=1970-01-01T00%3A00%3A00.000000005Z&id=n%2F1%2F2"; answer.SmallLink != want {
 		t.Errorf("answer = %+v, want a link to %s", answer, want)
@@ -104,13 +105,14 @@ func TestAConnectionIsOneRowInTheWordsOfItsProtocol(t *testing.T) {
 		attachOutcomes(rows, records)
 		what := activityCell(webtest.NewRequest("/", nil, nil), rows[0])
 		if got := what.Text + " | " + answerCell(rows[0]).Text; len(rows) != 1 || got != want {
-			t.Errorf("%d rows, the first says %q, want %q", len(rows), got, want)
+			t.Errorf("got %d rows, the first reading %q; want one row reading %q", len(rows), got, want)
 		}
 
 		x := &access.Explanation{Record: records[0], Others: records[1:], Facts: []access.Fact{{Name: "Status"}}}
 		UseProtocolTerms(webtest.NewRequest("/", nil, nil), x)
 		if x.Request != what.Text+" (build, build:22)" || len(x.Facts) > 0 {
-			t.Errorf("the row says %q, and its page %q with %v", what.Text, x.Request, x.Facts)
+			t.Errorf("the row reads %q, but its detail page reads %q with facts %v; want the same wording and no HTTP facts",
+				what.Text, x.Request, x.Facts)
 		}
 
 	}
@@ -121,7 +123,7 @@ func TestARowDoesNotListARegionWithANode(t *testing.T) {
 	r, rows := webtest.NewRequest("/", nil, nil), new(ui.Table)
 	AddRow(r, rows, Entries(connection("ssh", "far", audit.Allow, audit.Record{}, "a", "b"))[0])
 	if got := fmt.Sprint(rows.Rows); !strings.Contains(got, "forwarded to b") {
-		t.Error(got)
+		t.Errorf("rows = %s, want them to contain \"forwarded to b\"", got)
 	}
 }
 
@@ -150,7 +152,7 @@ func TestRowShowsCallerKeyAndResult(t *testing.T) {
 
 		cells := []string{who.Text, who.Small, activityCell(r, e).Text, answer.Text, answer.Small}
 		if got := strings.Join(cells, " | "); got != want {
-			t.Errorf("got %q, want %q", got, want)
+			t.Errorf("row = %q, want %q", got, want)
 		}
 	}
 }
@@ -164,7 +166,7 @@ func TestRowShowsTheSizeOfALongRequest(t *testing.T) {
 	}
 
 	if got := activityCell(webtest.NewRequest("/", nil, nil), e).Small; got != "files, 64 bytes out" {
-		t.Errorf("got %q", got)
+		t.Errorf("activity detail = %q, want \"files, 64 bytes out\"", got)
 	}
 }
 
@@ -190,7 +192,7 @@ func TestARequestSpeaksOfItsProtocol(t *testing.T) {
 	} {
 		c.record.Kind = audit.KindDecision
 		if got := requestCell(&Entry{Record: &access.Record{Record: c.record}}, c.route).Text; got != want {
-			t.Errorf("got %q, want %q", got, want)
+			t.Errorf("requestCell = %q, want %q", got, want)
 		}
 	}
 }

@@ -22,12 +22,14 @@ func TestARefusalDoesNotHideThatAnotherNodeAllowed(t *testing.T) {
 	t.Parallel()
 	allowed, refused := decisionAt(1, "a", "r", audit.Allow), decisionAt(1, "b", "r", audit.Deny)
 	if rows := Entries([]access.Record{refused, allowed}); len(rows) != 2 {
-		t.Errorf("a refused request is not passed on, but it has %d rows", len(rows))
+		t.Errorf("a refusal followed by another node's allow gives %d rows, want 2 because a refused request is never forwarded",
+			len(rows))
 	}
 
 	rows := Entries([]access.Record{allowed, refused})
 	if got := answerCell(rows[0]).Text; len(rows) != 1 || got != "Allowed, then refused" {
-		t.Errorf("%d rows, the first says %q", len(rows), got)
+		t.Errorf("an allow followed by a refusal gives %d rows, the first reading %q; want one row reading \"Allowed, then refused\"",
+			len(rows), got)
 	}
 }
 
@@ -65,7 +67,7 @@ func TestPagesOfTheAuditLogSkipNoRecord(t *testing.T) {
 
 		for _, r := range log {
 			if r.Kind == audit.KindDecision && shown[r.ID] != 1 {
-				t.Errorf("%s: record %s is shown %d times", name, r.ID, shown[r.ID])
+				t.Errorf("%s: record %s is shown %d times, want once", name, r.ID, shown[r.ID])
 			}
 		}
 	}
@@ -78,10 +80,10 @@ func TestACallShowsItsTool(t *testing.T) {
 	second.Route, second.Detail = "tickets", map[string]string{"tool": "drop"}
 
 	if got := requestCell(&Entry{Record: &first}, nil).Text; got != "MCP tool search" {
-		t.Errorf("the row says %q", got)
+		t.Errorf("requestCell = %q, want \"MCP tool search\"", got)
 	}
 	if rows := Entries([]access.Record{first, second}); len(rows) != 2 {
-		t.Error("the record of one tool hides that of another")
+		t.Error("records for two different tools are merged, want 2 rows")
 	}
 }
 
@@ -113,6 +115,6 @@ func TestAStatementHasOneRowWithItsResult(t *testing.T) {
 		"DROP TABLE t | Statement 1 on orders | 2 rows in 3 ms",
 	}
 	if !slices.Equal(got, want) {
-		t.Errorf("the rows are %q", got)
+		t.Errorf("rows = %q, want %q", got, want)
 	}
 }

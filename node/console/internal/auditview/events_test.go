@@ -19,7 +19,7 @@ func TestCommandRowNamesServerAndAccount(t *testing.T) {
 
 	got := eventCell(&r.Record)
 	if got.Text != "id" || got.Small != "Command on web-5 of prod as deploy" {
-		t.Errorf("the row is %+v", got)
+		t.Errorf("eventCell = %+v, want the command id with its server web-5 and account deploy", got)
 	}
 }
 
@@ -31,6 +31,6 @@ func TestMaskedStatementHasOneFlaggedRow(t *testing.T) {
 	})
 
 	if len(rows) != 1 || !strings.Contains(eventCell(&rows[0].Record.Record).Small, "with masked literals") {
-		t.Errorf("the rows are %+v", rows)
+		t.Errorf("rows = %+v, want one row marked \"with masked literals\"", rows)
 	}
 }

@@ -66,7 +66,7 @@ func TestPreviewReadsLocalUsersUnlessTheNodeIsCutOff(t *testing.T) {
 			page, err := preview(r, proposal{bases: map[string][]byte{}}, dryRun)
 			must.Do(t, err)
 			if how := page.Data.(*changePage).How; leader.downloads != tc.downloads || !strings.Contains(how, tc.how) {
-				t.Errorf("after %d downloads: %s", leader.downloads, how)
+				t.Errorf("downloads = %d and description = %q, want %d and %q", leader.downloads, how, tc.downloads, tc.how)
 			}
 		})
 	}

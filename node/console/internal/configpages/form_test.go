@@ -43,14 +43,14 @@ func TestFormsNeverShowOrOverwriteAPrivateKey(t *testing.T) {
 	for _, shown := range []any{download.Body.String(), editor, deletion} {
 		text := string(must.Get(json.Marshal(shown)))
 		if strings.Contains(text, "TOPSECRET") || !strings.Contains(text, privatekeys.Placeholder) {
-			t.Errorf("the key is not hidden: %s", text)
+			t.Errorf("the output shows the private key or lacks its placeholder: %s", text)
 		}
 	}
 
 	form := editor.Data.(*changePage).Page.Form
 	r.PostForm = url.Values{"yaml": {form.Fields[0].Value}}
 	if _, err := form.build(); err == nil || !strings.Contains(err.Error(), "private key") {
-		t.Errorf("saving the placeholder: %v", err)
+		t.Errorf("saving a form that contains the placeholder: got error %v, want one about the private key", err)
 	}
 }
 
@@ -66,7 +66,8 @@ func TestFormsPlaceErrorsByField(t *testing.T) {
 
 	if !strings.Contains(secret.Error, "a group") || !strings.Contains(group.Error, "unknown group") ||
 		strings.Contains(group.Error, "Route/db") || rest.Error() != "another group" {
-		t.Errorf("secret: %q, group: %q, top of the page: %q", secret.Error, group.Error, rest)
+		t.Errorf("errors at the secret field = %q, at the group field = %q, at the top of the page = %q; want each error at its own field and the rest at the top",
+			secret.Error, group.Error, rest)
 	}
 }
 
@@ -78,7 +79,7 @@ func TestGroupSuggestionsAreBounded(t *testing.T) {
 	}
 
 	if got := groupField("", groups).Suggestions; len(got) != maxGroupSuggestions || got[0] == got[1] {
-		t.Errorf("%d suggestions, beginning with %q", len(got), got[:2])
+		t.Errorf("got %d suggestions, beginning with %q; want maxGroupSuggestions without duplicates", len(got), got[:2])
 	}
 }
 

@@ -38,7 +38,7 @@ func TestPreviewFailsEarlyWithoutALeader(t *testing.T) {
 		start := time.Now()
 		_, err := route.Post(r)
 		if took := time.Since(start); !errors.Is(err, web.ErrNoPreview) || took != web.QueryTimeout {
-			t.Errorf("after %s: %v", took, err)
+			t.Errorf("the preview returned after %s with error %v, want ErrNoPreview after one QueryTimeout", took, err)
 		}
 	})
 }

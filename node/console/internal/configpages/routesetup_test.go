@@ -34,7 +34,7 @@ func TestSetupShowsOnlyTheChecksOfItsRoute(t *testing.T) {
 			got = append(got, row.Cells[0].Text+": "+row.Cells[1].Text)
 		}
 		if !slices.Equal(got, want) {
-			t.Errorf("%s: got %q, want %q", name, got, want)
+			t.Errorf("setup checks of route %s = %q, want %q", name, got, want)
 		}
 	}
 }

@@ -35,16 +35,16 @@ func TestPreviewShowsSideEffectsFirst(t *testing.T) {
 		}
 	}
 	if !strings.Contains(first, `href="/access/history/1.42"`) || !strings.Contains(rest, "an ordinary warning") {
-		t.Errorf("the link or the ordinary warning is missing: %s", html)
+		t.Errorf("the page lacks the history link in the first section or the ordinary warning after it: %s", html)
 	}
 	for _, want := range []string{`urgent"><p><strong>Lockout risk. &lt;admin_role`, "<br><a", "notes</h2>"} {
 		if !strings.Contains(html, want) {
-			t.Errorf("%s is missing: %s", want, html)
+			t.Errorf("the page lacks %s: %s", want, html)
 		}
 	}
 
 	dryRun.Findings = nil
 	if _, notes := splitWarnings(r, dryRun); !slices.Equal(notes, dryRun.Warnings) {
-		t.Errorf("an older leader's warnings are shown as %q", notes)
+		t.Errorf("notes for an older leader that sends no findings = %q, want all of its warnings", notes)
 	}
 }

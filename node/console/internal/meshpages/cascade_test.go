@@ -41,7 +41,7 @@ func TestTimeoutSaysWhetherCascadeHasBegun(t *testing.T) {
 
 		_, err := revokeKey(r)
 		if !fault.Is(err, fault.Unavailable) || errors.As(err, new(web.PartialError)) != begun {
-			t.Errorf("with the stored cascade %q, the error is %#v", cascade, err)
+			t.Errorf("with the stored cascade %q: error = %#v, want Unavailable, marked as partial = %v", cascade, err, begun)
 		}
 	}
 }

@@ -13,9 +13,9 @@ func TestCutOffProxyIsNotShownAsStopped(t *testing.T) {
 	n := r.View.Keyring.Nodes[s.Node.Id]
 
 	if got := nodeState(r, n).Text; got != "running, but cut off" {
-		t.Errorf("state: %q", got)
+		t.Errorf("node state = %q, want \"running, but cut off\"", got)
 	}
 	if p := nodeProblems(r, n)[0]; p.Title != n.Name+" is running, but cut off" || !strings.Contains(p.Do, "firewall") {
-		t.Errorf("problem: %+v", p)
+		t.Errorf("problem = %+v, want it to say that the node is running but cut off, with advice about the firewall", p)
 	}
 }

@@ -260,7 +260,7 @@ func (m *fakeMesh) shows(target string, phrases ...string) {
 	text := m.text(target)
 	for _, phrase := range phrases {
 		if !strings.Contains(text, phrase) {
-			m.t.Errorf("%s does not say %q:\n%.2500s", target, phrase, text)
+			m.t.Errorf("page %s lacks %q:\n%.2500s", target, phrase, text)
 		}
 	}
 }
@@ -270,7 +270,7 @@ func (m *fakeMesh) omits(target string, phrases ...string) {
 	text := m.text(target)
 	for _, phrase := range phrases {
 		if strings.Contains(text, phrase) {
-			m.t.Errorf("%s says %q:\n%.2500s", target, phrase, text)
+			m.t.Errorf("page %s contains %q, want it omitted:\n%.2500s", target, phrase, text)
 		}
 	}
 }

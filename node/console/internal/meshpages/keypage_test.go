@@ -16,7 +16,7 @@ func TestHealthyMeshWithoutUsableKeysHasPlainHeadings(t *testing.T) {
 	for target, want := range map[string]string{"/keys": "Provisioning keys", "/keys/setup": "setup",
 		"/session-keys": "Session keys", "/nodes": "Nodes", "/nodes/ctl-1": "ctl-1"} {
 		if s, _ := m.page(target); s.Heading != want {
-			t.Errorf("%s is headed %q, want %q", target, s.Heading, want)
+			t.Errorf("heading of %s = %q, want %q", target, s.Heading, want)
 		}
 	}
 	m.shows("/keys", "setup k-setup used up control proxy aggregator any 3 of 3 times")

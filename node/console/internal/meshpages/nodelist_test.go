@@ -42,7 +42,7 @@ func wantPage(t *testing.T, name string, s *web.Page, want string) {
 		t.Fatal(err)
 	}
 	if all := s.Heading + "\n" + string(html); !regexp.MustCompile("(?s)" + want).MatchString(all) {
-		t.Errorf("want %s in:\n%s", want, all)
+		t.Errorf("the page does not match the pattern %s:\n%s", want, all)
 	}
 }
 
@@ -53,7 +53,7 @@ func TestTheOverviewOfALargeMeshBeginsWithWhatIsWrong(t *testing.T) {
 		`31 nodes have the same problem.*<h2>us .*no proxy responding.*/nodes\?region=us">Show 30 nodes.*`+
 		`<h2>eu .*29 of 30 proxies serving.*<dd>29</dd>.*>eu-29<.*<h2>ap .*serving`)
 	if down := s.Data.(overview).Regions[0].Nodes; len(down) != maxRegionNodes {
-		t.Errorf("a region shows %d nodes", len(down))
+		t.Errorf("the first region lists %d nodes, want maxRegionNodes", len(down))
 	}
 }
 
@@ -119,7 +119,7 @@ func TestNodeListShortensDevelopmentVersions(t *testing.T) {
 	for version, want := range map[string]string{"v0.7.0": "v0.7.0 ", "v0.7.0-rc.1": "v0.7.0-rc.1 ",
 		"v0.6.1-0.20270105093000-0123456789ab": "v0.6.1-… 0123456789ab"} {
 		if c := (nodeRow{version: version}).versionCell(); c.Text+" "+c.Small != want {
-			t.Errorf("%s is shown as %q and %q", version, c.Text, c.Small)
+			t.Errorf("version %s is shown as %q and %q, want %q together", version, c.Text, c.Small, want)
 		}
 	}
 }
@@ -153,6 +153,6 @@ func TestTheConsoleSaysWhoseSignInsEndAndWhenAProxyLeaves(t *testing.T) {
 	got := fmt.Sprint(nodeFacts(r, r.View.Keyring.Nodes[s.Node.Id]),
 		effectsOf(r, &iapmeshv1.BlastRadius{Nodes: []*iapmeshv1.NodeChange{{Node: s.Node}}}))
 	if !regexp.MustCompile(`It leaves soon.*All users must sign in again`).MatchString(got) {
-		t.Error(got)
+		t.Errorf("node facts and effects = %s, want \"It leaves soon\" and \"All users must sign in again\"", got)
 	}
 }

@@ -24,7 +24,7 @@ func TestAPathKeepsTheIDOfItsNode(t *testing.T) {
 	t.Parallel()
 	got := requestWithOneNode().Humanize(someNode + " has lost audit/" + someNode + "/1.pack")
 	if want := "px-1 has lost audit/" + someNode + "/1.pack"; got != want {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("Humanize = %q, want %q", got, want)
 	}
 }
 
@@ -33,7 +33,7 @@ func TestATitleDoesNotHideRoutesBehindTheFirst(t *testing.T) {
 	for routes, want := range map[string]string{"a": "The route a cannot", "a b": "Several routes cannot"} {
 		got := overviewProblem(requestWithOneNode(), health.RouteWarning(strings.Fields(routes), "no proxy")).Title
 		if !strings.HasPrefix(got, want) {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("problem title = %q, want the prefix %q", got, want)
 		}
 	}
 }
@@ -72,7 +72,7 @@ func TestPagesSelectWarningsByTheirObjects(t *testing.T) {
 			got += p.Title
 		}
 		if got != c.want {
-			t.Errorf("%s: got %q, want %q", name, got, c.want)
+			t.Errorf("%s: problem titles = %q, want %q", name, got, c.want)
 		}
 	}
 }

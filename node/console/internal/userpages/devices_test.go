@@ -54,7 +54,7 @@ func TestDevicesCountSessionsFromEitherSource(t *testing.T) {
 		}
 
 		if d := known.Find("laptops/C02XK1"); d == nil || d.Sessions != 2 || !slices.Equal(d.Users, users) {
-			t.Errorf("%s: got %+v, want one session for each of %v", name, d, users)
+			t.Errorf("%s: device = %+v, want one session for each of %v", name, d, users)
 		}
 	}
 }

@@ -11,17 +11,17 @@ func TestASessionShowsItsClassAndDevice(t *testing.T) {
 	t.Parallel()
 	s := &iapmeshv1.SessionStatus{Subject: "okta/ana"}
 	if got := howSignedIn(s); got != "with okta" {
-		t.Errorf("without a device: %s", got)
+		t.Errorf("howSignedIn without a device = %q, want \"with okta\"", got)
 	}
 
 	s.Acr, s.Device = []string{"phr"}, &iapmeshv1.Device{Authority: "laptops", Id: "C02XK1"}
 	if got := howSignedIn(s); got != "with okta, acr phr, on laptops/C02XK1" {
-		t.Errorf("with a device: %s", got)
+		t.Errorf("howSignedIn with a device = %q, want \"with okta, acr phr, on laptops/C02XK1\"", got)
 	}
 
 	s.Acr, s.Device = []string{"http://schemas.openid.net/pape/policies/2007/06/multi-factor"}, nil
 	if got := howSignedIn(s); got != "with okta, acr multi-factor" {
-		t.Errorf("with a standard class: %s", got)
+		t.Errorf("howSignedIn with a standard ACR URI = %q, want \"with okta, acr multi-factor\"", got)
 	}
 }
 
@@ -32,9 +32,9 @@ func TestBlockExemptsOtherAccountsWithTheAddress(t *testing.T) {
 
 	got := blockedAddresses("okta/1", all)
 	if len(got) != 1 || got[0].Email != "ana@example.com" || !slices.Equal(got[0].Spared, []string{"okta/2"}) {
-		t.Errorf("got %v", got)
+		t.Errorf("blockedAddresses(okta/1) = %v, want only ana@example.com, with okta/2 exempt", got)
 	}
 	if got := blockedAddresses("okta/4", all); len(got) > 0 {
-		t.Errorf("an account without an address gets %v", got)
+		t.Errorf("blockedAddresses of an account without an email address = %v, want none", got)
 	}
 }

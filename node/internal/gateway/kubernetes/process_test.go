@@ -91,7 +91,7 @@ func TestInputWithoutARecordIsNotPassedOn(t *testing.T) {
 	p, _ := kubernetes.Record(&disk, http.Header{protocolHeader: {"v5.channel.k8s.io"}},
 		kubernetes.Call{RecordInput: true}, &disk)
 	if _, err := p.Write(masked(0x82, []byte("\x00rm file"))); err == nil || disk.got.Len() > 0 {
-		t.Errorf("%d bytes, %v", disk.got.Len(), err)
+		t.Errorf("Write forwarded %d bytes and returned %v, want no bytes and an error", disk.got.Len(), err)
 	}
 }
 
@@ -111,7 +111,8 @@ func TestInputIsRecordedInAnyPieces(t *testing.T) {
 			}
 		}
 		if r.kept.String() != "rm file\nid" || !bytes.Equal(r.got.Bytes(), connection) {
-			t.Errorf("pieces of %d: recorded %q, and passed on %q", size+1, &r.kept, &r.got)
+			t.Errorf("chunks of %d bytes: recorded %q and forwarded %q, want \"rm file\\nid\" recorded and all bytes forwarded",
+				size+1, &r.kept, &r.got)
 		}
 	}
 }
@@ -121,7 +122,7 @@ func TestOutputWithoutARecordIsNotPassedOn(t *testing.T) {
 	disk := &fullDisk{recorder{next: frame(0x82, []byte("\x01secret"))}}
 	p, _ := kubernetes.Record(disk, http.Header{protocolHeader: {"v4.channel.k8s.io"}}, kubernetes.Call{}, disk)
 	if n, err := p.Read(make([]byte, 100)); n != 0 || err == nil || p.Err() == nil {
-		t.Errorf("%d bytes, %v", n, err)
+		t.Errorf("Read = %d, %v; want no bytes and an error", n, err)
 	}
 }
 
@@ -145,7 +146,8 @@ func FuzzInput(f *testing.F) {
 		}
 
 		if r.kept.String() != "132x43" || !bytes.Equal(r.got.Bytes(), connection) {
-			t.Errorf("recorded %.100q, and passed on %d of %d bytes", &r.kept, r.got.Len(), len(connection))
+			t.Errorf("recorded %.100q and forwarded %d of %d bytes, want \"132x43\" recorded and all bytes forwarded",
+				&r.kept, r.got.Len(), len(connection))
 		}
 		_, _ = p.Write(text) // arbitrary bytes must not cause a panic
 	})
@@ -161,7 +163,7 @@ func TestOutputRefusesWhatItCannotRead(t *testing.T) {
 		"a message within the other": slices.Concat(frame(0x02, []byte("\x03")), frame(0x82, []byte("\x01a"))),
 	} {
 		if _, err := read(connection, 1); err == nil {
-			t.Errorf("%s: no error", name)
+			t.Errorf("%s: Read succeeded, want an error", name)
 		}
 	}
 }
@@ -184,13 +186,13 @@ func FuzzOutput(f *testing.F) {
 
 		want := slices.Concat(text, []byte("."), text, []byte("."))
 		if got, err := read(connection, int(piece)+1); err != nil || !bytes.Equal(got, want) {
-			t.Errorf("%.100q, %v; want %.100q", got, err, want)
+			t.Errorf("recorded output = %.100q, %v; want %.100q", got, err, want)
 		}
 
 		// The result for arbitrary bytes must not depend on how they are split into chunks.
 		whole, wholeErr := read(text, len(text)+1)
 		if got, err := read(text, int(piece)+1); !bytes.Equal(got, whole) || (err == nil) != (wholeErr == nil) {
-			t.Errorf("in pieces %q, %v; at once %q, %v", got, err, whole, wholeErr)
+			t.Errorf("read in chunks = %q, %v; want the same as read at once: %q, %v", got, err, whole, wholeErr)
 		}
 	})
 }
@@ -202,13 +204,14 @@ func TestOnlyReadableProtocolsAreOffered(t *testing.T) {
 		"Sec-Websocket-Extensions": {"permessage-deflate"}}
 	if err := kubernetes.OfferReadable(h); err != nil || len(h) != 1 ||
 		!slices.Equal(h[name], []string{"v5.channel.k8s.io, v4.channel.k8s.io"}) {
-		t.Errorf("%v, %v", h, err)
+		t.Errorf("after OfferReadable: headers = %v, error = %v; want only the v5 and v4 protocols and no extensions",
+			h, err)
 	}
 
 	for _, h := range []http.Header{{}, {name: {"base64.channel.k8s.io"}}} {
 		_, err := kubernetes.Record(nil, h, kubernetes.Call{}, &recorder{})
 		if err == nil || kubernetes.OfferReadable(h) == nil {
-			t.Errorf("%v is taken", h)
+			t.Errorf("headers %v were accepted, want an error from both Record and OfferReadable", h)
 		}
 	}
 }

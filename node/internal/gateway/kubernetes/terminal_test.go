@@ -44,7 +44,8 @@ func TestALineGoesBetweenMessages(t *testing.T) {
 				want = slices.Concat(both, line)
 			}
 			if !bytes.Equal(user.got.Bytes(), want) || n != len(both)-cut || err != nil {
-				t.Fatalf("after %d bytes: %q, %d, %v", cut, user.got.Bytes(), n, err)
+				t.Fatalf("Say after %d bytes: the user got %q and Write returned %d, %v; want the line at the next message boundary",
+					cut, user.got.Bytes(), n, err)
 			}
 		}
 	}
@@ -59,13 +60,13 @@ func TestALineWaitsUntilTheOutputIsKnownToBeATerminal(t *testing.T) {
 	_, _ = terminal.Read(make([]byte, 100))
 	_, _ = terminal.Write(output)
 	if !bytes.Equal(user.got.Bytes(), output) {
-		t.Fatalf("a pipe gets %q", user.got.Bytes())
+		t.Fatalf("before a terminal size is known, the user got %q, want only the cluster's output", user.got.Bytes())
 	}
 
 	user.sends = sizeOfTerminal()
 	_, _ = terminal.Read(make([]byte, 100))
 	if want := slices.Concat(output, frame(0x82, []byte("\x01\r\nsoon\r\n"))); !bytes.Equal(user.got.Bytes(), want) {
-		t.Errorf("a terminal gets %q", user.got.Bytes())
+		t.Errorf("after the resize message, the user got %q, want %q", user.got.Bytes(), want)
 	}
 }
 
@@ -87,7 +88,7 @@ func FuzzTerminal(f *testing.F) {
 			}
 		}
 		if !bytes.Equal(got, want) {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("the user got %q, want %q with the line inserted at most once", got, want)
 		}
 	})
 }

@@ -41,14 +41,15 @@ func TestToolLookup(t *testing.T) {
 		lookup, read := beginLookup(t)
 		tools, more, err := lookup.ReadList(http.Header{"Content-Type": {contentType}}, []byte(body))
 		if !slices.Equal(tools, []string{"nested", "flat"}) || !more || err != nil {
-			t.Errorf("%s: %q, more: %t, %v", contentType, tools, more, err)
+			t.Errorf("%s: ReadList = %q, more = %t, error %v; want [nested flat] and more pages",
+				contentType, tools, more, err)
 		}
 
 		second := lookup.Request(t.Context(), read, "r")
 		sent, _ := io.ReadAll(second.Body)
 		const want = `{"jsonrpc":"2.0","id":"r","method":"tools/list","params":{"_meta":{"k":1},"cursor":"2"}}`
 		if string(sent) != want || second.Header.Get("Mcp-Method") != "tools/list" || second.Header["Mcp-Name"] != nil {
-			t.Errorf("the second request: %s, %v", sent, second.Header)
+			t.Errorf("second request: body %s, headers %v; want tools/list with cursor 2 and no Mcp-Name", sent, second.Header)
 		}
 	}
 }
@@ -61,7 +62,7 @@ func FuzzToolLookup(f *testing.F) {
 			lookup, _ := beginLookup(t)
 			tools, _, _ := lookup.ReadList(http.Header{"Content-Type": {contentType}}, []byte(body))
 			if slices.ContainsFunc(tools, func(name string) bool { return !target.IsToolName(name) }) {
-				t.Fatalf("%q has the tools %q", body, tools)
+				t.Fatalf("ReadList(%q) = %q, want only valid tool names", body, tools)
 			}
 		}
 	})

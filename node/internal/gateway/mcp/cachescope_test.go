@@ -28,7 +28,7 @@ func TestCacheScopeBecomesPrivate(t *testing.T) {
 				r := request("POST", message(method, "{}"), headers...)
 				got, err := filtered(r, contentType, iotest.OneByteReader(strings.NewReader(in)))
 				if got != want || err != nil {
-					t.Errorf("%s %v: %q, %v", method, headers, got, err)
+					t.Errorf("%s with headers %v: response = %q, %v; want %q", method, headers, got, err, want)
 				}
 			}
 		}
@@ -43,7 +43,7 @@ func TestCacheScopeInOtherLayouts(t *testing.T) {
 	} {
 		got, err := filtered(readRequest(), stream, strings.NewReader(in))
 		if got != strings.ReplaceAll(in, "public", "private") || err != nil {
-			t.Errorf("%q became %q, %v", in, got, err)
+			t.Errorf("filtering %q = %q, %v; want every public replaced by private", in, got, err)
 		}
 	}
 }
@@ -53,7 +53,8 @@ func TestLargeResourceBecomesPrivate(t *testing.T) {
 	in := `{"result":{"contents":[{"blob":"` + strings.Repeat("A", 17<<20) + `"}],"cacheScope":"public"}}`
 	got, err := filtered(readRequest(), "application/json", strings.NewReader(in))
 	if len(got) != len(in)+1 || !strings.HasSuffix(got, `"cacheScope":"private"}}`) || err != nil {
-		t.Errorf("%d bytes became %d, %v", len(in), len(got), err)
+		t.Errorf("filtering %d bytes gave %d bytes (error %v), want only the trailing cacheScope changed to private",
+			len(in), len(got), err)
 	}
 }
 
@@ -63,7 +64,7 @@ func FuzzCacheScope(f *testing.F) {
 		_, _ = filtered(readRequest(), stream, strings.NewReader(body))
 		got, err := filtered(readRequest(), "application/json", strings.NewReader(body))
 		if err != nil || json.Valid([]byte(body)) && !json.Valid([]byte(got)) {
-			t.Fatalf("%q became %q, %v", body, got, err)
+			t.Fatalf("filtering %q = %q, %v; want no error, and valid JSON to stay valid", body, got, err)
 		}
 
 		var before, after struct {
@@ -78,7 +79,7 @@ func FuzzCacheScope(f *testing.F) {
 			}
 		}
 		if !reflect.DeepEqual(before, after) {
-			t.Fatalf("%q became %q", body, got)
+			t.Fatalf("filtering %q = %q, want only cacheScope changed", body, got)
 		}
 	})
 }

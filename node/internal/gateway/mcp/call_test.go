@@ -80,13 +80,13 @@ func TestParse(t *testing.T) {
 	t.Parallel()
 	for body, tool := range accepted() {
 		if c, err := mcp.Parse([]byte(body)); err != nil || c.Tool != tool {
-			t.Errorf("%s: tool %q, %v; want %q", body, c.Tool, err, tool)
+			t.Errorf("Parse(%s) = tool %q, error %v; want tool %q", body, c.Tool, err, tool)
 		}
 	}
 
 	for _, body := range refused() {
 		if c, err := mcp.Parse([]byte(body)); err == nil {
-			t.Errorf("%s: accepted, with tool %q", body, c.Tool)
+			t.Errorf("Parse(%s) succeeded with tool %q, want an error", body, c.Tool)
 		}
 	}
 }
@@ -170,14 +170,14 @@ func agree(t *testing.T, body []byte, node func(body, arguments []byte) (reading
 	c, refusal := mcp.Parse(body)
 	if refusal != nil {
 		if answer := c.Answer(refusal.Code, "bad_call", refusal.Text, "id"); !json.Valid(answer) {
-			t.Fatalf("%q is answered with %q", body, answer)
+			t.Fatalf("the refusal of %q is %q, want valid JSON", body, answer)
 		}
 		return false
 	}
 
 	var arguments any
 	if !json.Valid(body) || c.Arguments != nil && decode(c.Arguments, &arguments) != nil {
-		t.Fatalf("%q has the arguments %q", body, c.Arguments)
+		t.Fatalf("Parse accepted %q with the arguments %q, want both to be valid JSON", body, c.Arguments)
 	}
 
 	decoders := map[string]decoder{"a struct": byStruct, "a map": byMap}
@@ -193,7 +193,8 @@ func agree(t *testing.T, body []byte, node func(body, arguments []byte) (reading
 		r, err := read(body)
 		if err != nil || r.Method != c.Method || r.Method == "tools/call" &&
 			(c.Tool == "" || r.Params.Name != c.Tool || !reflect.DeepEqual(r.Params.Arguments, arguments)) {
-			t.Fatalf("%q is %s of %q with %s, but for %s it is %+v, %v", body, c.Method, c.Tool, c.Arguments, name, r, err)
+			t.Fatalf("%q: Parse reads method %s, tool %q and arguments %s, but %s reads %+v (error %v); want the same",
+				body, c.Method, c.Tool, c.Arguments, name, r, err)
 		}
 	}
 	return true
@@ -231,6 +232,6 @@ func TestServersReadChangedCallsAlike(t *testing.T) {
 	}
 
 	if passed < 200 {
-		t.Errorf("only %d calls were accepted and compared", passed)
+		t.Errorf("%d mutated calls were accepted and compared, want at least 200", passed)
 	}
 }

@@ -48,7 +48,7 @@ func TestWhichAnswersAreFiltered(t *testing.T) {
 		request("POST", ping):                      fullList,
 	} {
 		if got, err := filtered(r, "application/json", strings.NewReader(fullList)); got != want || err != nil {
-			t.Errorf("%s %v: %s, %v", r.Method, r.Header, got, err)
+			t.Errorf("%s with headers %v: response = %s, %v; want %s", r.Method, r.Header, got, err, want)
 		}
 	}
 }
@@ -67,7 +67,7 @@ func TestFilterEvents(t *testing.T) {
 	} {
 		for _, body := range []io.Reader{strings.NewReader(in), iotest.OneByteReader(strings.NewReader(in))} {
 			if got, err := filtered(list(), stream, body); got != want || err != nil {
-				t.Errorf("%q became %q, %v; want %q", in, got, err, want)
+				t.Errorf("filtering %q = %q, %v; want %q", in, got, err, want)
 			}
 		}
 	}
@@ -82,7 +82,8 @@ func TestAnEventDoesNotWaitForTheNext(t *testing.T) {
 			Body: io.NopCloser(io.MultiReader(strings.NewReader(sent), more))}
 		_ = c.Filter(res, nil, unlimited)
 		if n, err := res.Body.Read(make([]byte, 100)); n == 0 || err != nil || more.n > 0 {
-			t.Errorf("%q: %d bytes after %d more, %v", sent, n, more.n, err)
+			t.Errorf("event %q: Read returned %d bytes after reading %d further bytes (error %v), want data without reading ahead",
+				sent, n, more.n, err)
 		}
 	}
 }
@@ -91,7 +92,7 @@ func TestFilterFailsClosed(t *testing.T) {
 	t.Parallel()
 	passes := func(what, contentType string, body io.Reader, headers ...string) {
 		if got, err := filtered(list(), contentType, body, headers...); err == nil || got != "" {
-			t.Errorf("%.60s as %s: %.60q, %v", what, contentType, got, err)
+			t.Errorf("filtering %.60s as %s = %.60q, %v; want an error and no output", what, contentType, got, err)
 		}
 	}
 
@@ -115,7 +116,7 @@ func FuzzFilter(f *testing.F) {
 	f.Fuzz(func(t *testing.T, body string) {
 		got, err := filtered(list(), "application/json", strings.NewReader(body))
 		if err == nil && json.Valid([]byte(body)) && !json.Valid([]byte(got)) {
-			t.Fatalf("%q became %q", body, got)
+			t.Fatalf("filtering %q = %q, want valid JSON to stay valid", body, got)
 		}
 
 		events, _ := filtered(list(), stream, strings.NewReader("data:"+body+"\n\n"))
@@ -126,7 +127,7 @@ func FuzzFilter(f *testing.F) {
 			_ = json.Unmarshal([]byte(message), &m)
 			for _, tool := range m.Result.Tools {
 				if tool.Name == "drop" {
-					t.Fatalf("%q became %q", body, message)
+					t.Fatalf("filtering %q = %q, want the tool drop removed", body, message)
 				}
 			}
 		}

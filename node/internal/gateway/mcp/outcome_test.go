@@ -18,7 +18,7 @@ func watched(t *testing.T, contentType, body string) string {
 		Body: io.NopCloser(iotest.OneByteReader(strings.NewReader(body)))}
 	o := c.Watch(res)
 	if got, err := io.ReadAll(res.Body); string(got) != body || err != nil {
-		t.Errorf("%q became %q, %v", body, got, err)
+		t.Errorf("Watch changed the body %q to %q (error %v), want it unchanged", body, got, err)
 	}
 	return o.Failure()
 }
@@ -36,7 +36,7 @@ func TestOutcome(t *testing.T) {
 	} {
 		events := ": {\"\r\nid: [\ndata: {\"method\":\"x\"}\n\ndata:" + strings.Replace(body, "{", "{\ndata: ", 1) + "\n\n"
 		if a, b := watched(t, "application/json", body), watched(t, stream, events); a != want || b != want {
-			t.Errorf("%s: %q, and in a stream %q; want %q", body, a, b, want)
+			t.Errorf("failure for %s = %q as JSON and %q as an event stream, want %q", body, a, b, want)
 		}
 	}
 }
@@ -46,7 +46,7 @@ func FuzzOutcome(f *testing.F) {
 	f.Fuzz(func(t *testing.T, body string) {
 		if watched(t, stream, body)+watched(t, "application/json", body) != "" && !strings.Contains(body, "{") &&
 			!strings.Contains(body, "[") {
-			t.Errorf("%q is a failure", body)
+			t.Errorf("Watch reports a failure for %q, which contains no JSON object or array", body)
 		}
 	})
 }
@@ -63,7 +63,7 @@ func TestObject(t *testing.T) {
 	} {
 		c, _ := mcp.Parse([]byte(body))
 		if key, name := c.Object(); key+" "+name != want {
-			t.Errorf("%s: %s %s, want %s", body, key, name, want)
+			t.Errorf("Object of %s = %s %s, want %s", body, key, name, want)
 		}
 	}
 }
@@ -89,7 +89,7 @@ func TestResumable(t *testing.T) {
 		o := c.Watch(res)
 		_, _ = io.ReadAll(res.Body)
 		if o.Resumable() != tc.want {
-			t.Errorf("revision %q, %q: resumable: %t", tc.revision, tc.events, !tc.want)
+			t.Errorf("protocol revision %q, events %q: Resumable = %t, want %t", tc.revision, tc.events, !tc.want, tc.want)
 		}
 	}
 }

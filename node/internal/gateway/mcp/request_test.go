@@ -56,7 +56,7 @@ func TestReadChecksTheHeaders(t *testing.T) {
 				got = mcp.Error{Status: err.Status, Code: err.Code}
 			}
 			if got != want {
-				t.Errorf("%s %v: got %+v, want %+v", r.Method, r.Header, got, want)
+				t.Errorf("Read of %s with headers %v: error = %+v, want %+v", r.Method, r.Header, got, want)
 			}
 		}
 	}
@@ -80,13 +80,13 @@ func TestReadStopsAtTheLimit(t *testing.T) {
 		r, body := request("POST", ""), &endless{}
 		r.Body, r.ContentLength = io.NopCloser(body), length
 		if _, err := mcp.Read(r, limit, unlimited); err == nil || err.Status != 413 || body.n != want {
-			t.Errorf("length %d: %v after %d bytes, want 413 after %d", length, err, body.n, want)
+			t.Errorf("Content-Length %d: got error %v after reading %d bytes, want 413 after %d", length, err, body.n, want)
 		}
 	}
 
 	call := message("ping", "{}")
 	if c, err := mcp.Read(request("POST", call+strings.Repeat(" ", limit-len(call))), limit, unlimited); len(c.Body) != limit {
-		t.Errorf("at the limit: %d bytes, %v", len(c.Body), err)
+		t.Errorf("body exactly at the limit: read %d bytes (error %v), want the whole body", len(c.Body), err)
 	}
 }
 

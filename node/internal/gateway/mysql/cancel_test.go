@@ -51,7 +51,7 @@ func (l *link) kills(command string) uint16 {
 		l.server.sends(packets(1, ok))
 	case "":
 	default:
-		l.t.Fatalf("the sender's own server gets %q", got)
+		l.t.Fatalf("the sender's own server received %q, want at most a ping", got)
 	}
 
 	answer := l.user.takes()
@@ -64,14 +64,14 @@ func (l *link) kills(command string) uint16 {
 func (l *link) hasOutcome(want ...string) {
 	l.t.Helper()
 	if got := l.recorded("cancel not_cancelled", "event", "process"); !slices.Equal(got, want) {
-		l.t.Errorf("the outcome is %q, want %q", got, want)
+		l.t.Errorf("recorded KILL outcome = %q, want %q", got, want)
 	}
 }
 
 func hasKills(t *testing.T, f *fakeServer, want ...string) {
 	t.Helper()
 	if got := f.seen("KILL"); !slices.Equal(got, want) {
-		t.Errorf("the server %s has got %q, want %q", f.name, got, want)
+		t.Errorf("server %s received the KILL statements %q, want %q", f.name, got, want)
 	}
 }
 
@@ -89,7 +89,7 @@ func TestKillReachesTheRightServer(t *testing.T) {
 			a, b := twoServers()
 			sender := running(t, b, b, a).another("b")
 			if number := sender.kills(command); number != 0 {
-				t.Errorf("%q: error %d", command, number)
+				t.Errorf("%q failed with MySQL error %d, want success", command, number)
 			}
 			hasKills(t, a, want)
 			hasKills(t, b)
@@ -104,16 +104,16 @@ func TestKillUsesTheSendersConnectionToTheSameServer(t *testing.T) {
 		sender := running(t, a).another("a")
 		sender.user.sends(query("KILL QUERY 4711"))
 		if got := sender.server.takes(); !strings.Contains(got, "WHERE id = 4711") || strings.Contains(got, "KILL") {
-			t.Fatalf("the server first gets %q", got)
+			t.Fatalf("the server first received %q, want the identity query for connection 4711", got)
 		}
 
 		sender.server.sends(identityRow(true, "5000", "a", clientPort))
 		if got := sender.server.takes(); got != query("KILL QUERY 4711") {
-			t.Fatalf("the server then gets %q", got)
+			t.Fatalf("after the identity query, the server received %q, want KILL QUERY 4711", got)
 		}
 		sender.server.sends(packets(1, ok))
 		if got := sender.user.takes(); got != packets(1, ok) || len(a.seen("")) > 0 {
-			t.Errorf("the user gets %q, after the logins %q", got, a.seen(""))
+			t.Errorf("the user received %q and the gateway made the logins %q, want OK and no extra login", got, a.seen(""))
 		}
 		sender.hasOutcome("cancel|4711")
 	})
@@ -135,7 +135,8 @@ func TestUndeliveredKillIsAnError(t *testing.T) {
 			sender := running(t, tc.reached).another("b")
 			number, logins := sender.kills(query("KILL QUERY 4711")), len(tc.reached.seen("login"))
 			if number != tc.number || logins != tc.logins {
-				t.Errorf("%s: error %d after %d logins", name, number, logins)
+				t.Errorf("%s: got MySQL error %d after %d logins, want error %d after %d logins",
+					name, number, logins, tc.number, tc.logins)
 			}
 			hasKills(t, tc.reached)
 			sender.hasOutcome("not_cancelled|4711")
@@ -165,7 +166,8 @@ func TestKillChoosesAmongEqualIDs(t *testing.T) {
 
 			number := target.another("c").kills(query("KILL QUERY 4711"))
 			if number != tc.number || (len(a.seen("KILL")) == 1) != (number == 0) {
-				t.Errorf("%s: error %d, and the server has got %q", name, number, a.seen("KILL"))
+				t.Errorf("%s: got MySQL error %d, want %d; server a received %q, want one KILL only on success",
+					name, number, tc.number, a.seen("KILL"))
 			}
 			hasKills(t, b)
 		})
@@ -178,7 +180,7 @@ func TestKillOfAClosedConnectionSparesOtherServers(t *testing.T) {
 		target.user.conn.Close()
 		<-target.served
 		if number := target.another("b").kills(query("KILL 4711")); number != 1094 {
-			t.Errorf("error %d", number)
+			t.Errorf("KILL of a closed connection: got MySQL error %d, want 1094", number)
 		}
 	})
 }
@@ -205,7 +207,7 @@ func TestKillAtAnotherProxy(t *testing.T) {
 
 		sender := target.another("b", func(l *link) { l.gateway = second })
 		if number := sender.kills(query("KILL QUERY 4711")); number != 0 {
-			t.Errorf("error %d", number)
+			t.Errorf("KILL through another proxy failed with MySQL error %d, want success", number)
 		}
 		hasKills(t, a, "KILL QUERY 4711")
 		hasKills(t, b)
@@ -223,7 +225,7 @@ func TestKillWhileAProxyIsSilent(t *testing.T) {
 
 		l.another("b")
 		if number := l.kills(query("KILL QUERY 12")); number != 1105 {
-			t.Errorf("with two servers, the error is %d", number)
+			t.Errorf("KILL with connections to two servers: got MySQL error %d, want 1105", number)
 		}
 
 		l.passes(query("show processlist"), ok)
@@ -247,18 +249,19 @@ func TestKillDropsAHeldStatement(t *testing.T) {
 			l.user.sends(tc.before)
 			sender := l.another("a")
 			if number := sender.kills(query("KILL QUERY 4711")); number != 0 {
-				t.Errorf("%s: error %d", name, number)
+				t.Errorf("%s: KILL failed with MySQL error %d, want success", name, number)
 			}
 
 			l.user.sends(tc.after)
 			if got, sent := l.user.takes(), l.server.takes(); got != interrupted || sent != "" {
-				t.Errorf("%s: the user gets %q, and the database %.60q", name, got, sent)
+				t.Errorf("%s: the user received %q and the database %.60q, want an interruption error and nothing sent",
+					name, got, sent)
 			}
 
 			l.budgetWait.Store(0)
 			l.passes(query("SELECT 1"), ok)
 			if got := l.recorded("result", "errno"); !slices.Equal(got, []string{"1317", ""}) {
-				t.Errorf("%s: the results are %q", name, got)
+				t.Errorf("%s: recorded error numbers = %q, want 1317 and then none", name, got)
 			}
 			sender.hasOutcome("cancel|4711")
 		})
@@ -276,14 +279,14 @@ func TestDroppedExecutionLeavesNothingBehind(t *testing.T) {
 		l.another("a").kills(query("KILL QUERY 4711"))
 		l.budgetWait.Store(0)
 		if got := l.server.takes(); got != packets(0, "\x1a"+firstID) {
-			t.Fatalf("the database gets %q, want a reset of the long data", got)
+			t.Fatalf("the database received %q, want a reset of the long data", got)
 		}
 		l.server.sends(packets(1, ok))
 
 		l.user.sends(packets(0, withoutTypes))
 		got := l.user.takes()
 		if !strings.Contains(got, "interrupted") || !strings.Contains(got, "bind the parameters again") {
-			t.Errorf("the user gets %q", got)
+			t.Errorf("the user received %q, want the interruption and a request to bind the parameters again", got)
 		}
 		l.passes(packets(0, withTypes), ok)
 		l.passes(packets(0, withoutTypes), ok)
@@ -343,11 +346,12 @@ func TestEndKillsAfterAPasswordRotation(t *testing.T) {
 			secret.Store(new(cmp.Or(tc.soon, tc.secret)))
 			<-l.served
 			if got := a.seen("denied"); len(got) != tc.denied {
-				t.Errorf("%s: the failed logins are %q", name, got)
+				t.Errorf("%s: failed logins = %q, want %d", name, got, tc.denied)
 			}
 			l.hasOutcome(tc.outcome + "|4711")
 			if l.leftRunning.Load() != (tc.outcome == "not_cancelled") {
-				t.Errorf("%s: reported as left running: %t", name, l.leftRunning.Load())
+				t.Errorf("%s: reported as left running = %t, want true only if the KILL was not delivered",
+					name, l.leftRunning.Load())
 			}
 		})
 	}
@@ -357,13 +361,13 @@ func TestParseKillIgnoresOtherStatements(t *testing.T) { // not parallel: it cou
 	for _, sql := range []string{"", "SELECT 'KILL 1'", "KILL", "KILL QUERY ID 1", "KILL USER a", "KILL 1 + 1",
 		"KILL 1; SELECT 1", "KILL -1", "KILL 4294967296", "KILL1", "/* KILL 1", "# KILL 1", "KILL 1 --1"} {
 		if k, isKill := mysql.ParseKill([]byte("\x03" + sql)); isKill {
-			t.Errorf("%q is taken for %s", sql, k.SQL())
+			t.Errorf("ParseKill(%q) = %s, want it not recognized as a KILL", sql, k.SQL())
 		}
 	}
 
 	command := []byte("\x03/* app */ SELECT 1")
 	if n := testing.AllocsPerRun(100, func() { mysql.ParseKill(command) }); n != 0 {
-		t.Errorf("an ordinary statement costs %v allocations", n)
+		t.Errorf("ParseKill of an ordinary statement makes %v allocations, want 0", n)
 	}
 }
 
@@ -373,7 +377,7 @@ func FuzzParseKill(f *testing.F) {
 	f.Fuzz(func(t *testing.T, sql string) {
 		first, isKill := mysql.ParseKill([]byte("\x03" + sql))
 		if again, _ := mysql.ParseKill([]byte("\x03" + first.SQL())); isKill && again != first {
-			t.Errorf("%q becomes %q, and then %q", sql, first.SQL(), again.SQL())
+			t.Errorf("%q is normalized to %q and then to %q, want a stable result", sql, first.SQL(), again.SQL())
 		}
 	})
 }
@@ -384,7 +388,7 @@ func FuzzReadRow(f *testing.F) {
 	f.Fuzz(func(t *testing.T, answer string, withEOF bool) {
 		row, _, err := mysql.ReadRow(strings.NewReader(answer), withEOF)
 		if len(row) > 8 || err != nil && row != nil {
-			t.Errorf("%q, %v", row, err)
+			t.Errorf("ReadRow = %q, %v; want at most 8 columns, and no row with an error", row, err)
 		}
 	})
 }
@@ -396,7 +400,7 @@ func TestFailedKillDoesNotQuoteAPassword(t *testing.T) {
 
 		got := l.recorded("not_cancelled", "message")
 		if !slices.Equal(got, []string{"42000"}) {
-			t.Errorf("the message is %q", got)
+			t.Errorf("recorded message = %q, want only the SQL state 42000", got)
 		}
 	})
 }
@@ -414,7 +418,7 @@ func TestKillKeepsAnotherUpstreamsPassword(t *testing.T) {
 		l.end(errors.New("revoked"))
 		<-l.served
 		if got := old.seen("login"); len(got) > 0 {
-			t.Errorf("the old server has got the new server's password: %q", got)
+			t.Errorf("logins at the old server = %q, want none with the new server's password", got)
 		}
 	})
 }
@@ -430,7 +434,7 @@ func TestKillDropsAHeldMaskedStatement(t *testing.T) {
 		got := l.recorded("statement full_text result", "errno", "masked", "sql")
 		want := []string{"1317|true|SET PASSWORD = '********'; DROP TABLE t"}
 		if sent := l.server.takes(); sent != "" || !slices.Equal(got, want) {
-			t.Errorf("the database gets %q, and the audit log %q", sent, got)
+			t.Errorf("the database received %q and the audit log has %q, want nothing sent and %q", sent, got, want)
 		}
 	})
 }

@@ -57,13 +57,14 @@ func TestServerDisconnectAddsNoError(t *testing.T) {
 
 			<-l.served
 			if got := l.user.takes(); got != tc.lastWords || l.err == nil {
-				t.Errorf("%s: the user gets %q, and the audit log %v", name, got, l.err)
+				t.Errorf("%s: the user received %q and Serve returned %v, want only the server's last bytes and an error",
+					name, got, l.err)
 			}
 
 			notice, _ := errors.AsType[*gateway.Notice](l.err)
 			passesReset := notice != nil && notice.Text == tunnel.ServerReset
 			if passesReset != (tc.command == "") {
-				t.Errorf("%s: the user gets the reset: %t", name, passesReset)
+				t.Errorf("%s: the reset is passed to the user = %t, want true only for an idle connection", name, passesReset)
 			}
 		})
 	}

@@ -253,7 +253,7 @@ func loggedIn(t *testing.T, capabilities mysqlwire.Capabilities, options ...func
 	l.server.sends(identityRow(capabilities&mysqlwire.DeprecateEOF == 0, strconv.Itoa(int(l.id)), l.serverName,
 		clientPort))
 	if got := l.user.takes(); !strings.HasSuffix(got, packets(2, ok)) {
-		t.Fatalf("the login ends with %q", got)
+		t.Fatalf("at the end of the login the user received %q, want OK", got)
 	}
 	l.server.takes()
 	return l
@@ -271,17 +271,19 @@ func (l *link) passes(command string, answer ...string) {
 	if all != "" {
 		l.server.sends(all[:len(all)-1])
 		if got += l.server.takes(); got != command {
-			l.t.Fatalf("%.60q: before the end of the answer, the database has got %.60q", command, got)
+			l.t.Fatalf("command %.60q: before the end of the response the database received %.60q, want only that command",
+				command, got)
 		}
 		l.server.sends(all[len(all)-1:])
 	}
 	if got += l.server.takes(); got != command+ping {
-		l.t.Fatalf("%.60q: after the answer, the database has got %.60q", command, got)
+		l.t.Fatalf("command %.60q: after the response the database received %.60q, want the command and the next ping",
+			command, got)
 	}
 
 	l.server.sends(packets(1, ok))
 	if got := l.user.takes(); got != all+packets(1, ok) {
-		l.t.Fatalf("%.60q: the user gets %.200q", command, got)
+		l.t.Fatalf("command %.60q: the user received %.200q, want the unchanged response", command, got)
 	}
 }
 
@@ -293,7 +295,7 @@ func (l *link) endsWith(number uint16, text string) {
 	got := l.user.takes()
 	e := mysqlwire.ParseError([]byte(got[max(0, strings.LastIndexByte(got, mysqlwire.Failure)):]))
 	if e.Number != number || !strings.Contains(e.Message, text) || l.err == nil {
-		l.t.Errorf("the user reads %.200q, and the log %v; want error %d with %q", got, l.err, number, text)
+		l.t.Errorf("the user received %.200q and Serve returned %v, want MySQL error %d with %q", got, l.err, number, text)
 	}
 }
 

@@ -29,7 +29,8 @@ func TestOnlyWhatIsUnderstoodIsOfferedAndTaken(t *testing.T) {
 		const never = localFiles | queryAttributes | optionalMetadata | expiredPasswords | mysqlwire.Compress |
 			mysqlwire.CompressZstd | mysqlwire.TLS
 		if err != nil || g.Version != "9.6.0" || g.Connection != 4711 || g.Capabilities&never != 0 || string(g.Nonce) == nonce {
-			t.Fatalf("the user is greeted with %+v: %v", g, err)
+			t.Fatalf("greeting to the user = %+v (error %v), want the server's version and ID, a new nonce and no unsupported capabilities",
+				g, err)
 		}
 
 		l.user.sends(login("reader", ^(mysqlwire.Compress | mysqlwire.CompressZstd)))
@@ -39,24 +40,25 @@ func TestOnlyWhatIsUnderstoodIsOfferedAndTaken(t *testing.T) {
 		if got.Capabilities != mysqlwire.Understood || got.User != "reader" || got.Database != "shop" ||
 			!slices.Equal(got.Proof, mysqlwire.Prove(mysqlwire.CachingSHA2, password, []byte(nonce))) ||
 			!slices.Equal(got.Attributes, attributes) {
-			t.Errorf("the database gets %+v", got)
+			t.Errorf("login at the database = %+v, want the supported capabilities, the account's proof and the mesh's attributes",
+				got)
 		}
 
 		const other = "another nonce, of 20"
 		l.server.sends(packets(2, string(mysqlwire.Switch(mysqlwire.NativePassword, []byte(other)))))
 		if got := l.server.takes(); got != packets(3, string(mysqlwire.Prove(mysqlwire.NativePassword, password, []byte(other)))) {
-			t.Errorf("after a switch, it gets %q", got)
+			t.Errorf("after an auth switch the database received %q, want a proof for the new nonce", got)
 		}
 
 		l.server.sends(packets(4, ok))
 		l.server.sends(identityRow(false, "4711", "a", clientPort))
 		if got := l.user.takes(); got != packets(2, ok) {
-			t.Errorf("the user gets %q", got)
+			t.Errorf("the user received %q, want OK", got)
 		}
 
 		want := []string{"user=reader database=shop collation=0 client.program_name=mysql client.iapmesh_user=bob|", "|4711"}
 		if got := l.recorded("connect logged_in", "settings", "process"); !slices.Equal(got, want) {
-			t.Errorf("the events are %q", got)
+			t.Errorf("recorded events = %q, want %q", got, want)
 		}
 	})
 }
@@ -90,7 +92,8 @@ func TestARefusedUserLeavesTheServerNoHalfLogin(t *testing.T) {
 			l.server.sends(packets(2, string(mysqlwire.Switch("sha256_password", []byte(nonce)))))
 			if answer := l.server.takes(); got.User != "iapmesh-declined" || len(got.Proof) > 0 ||
 				got.Capabilities&mysqlwire.PluginAuth == 0 || answer != packets(3, "") {
-				t.Errorf("%s: the database gets %+v, and then %q", tc.says, got, answer)
+				t.Errorf("%s: the database received the login %+v and then %q, want iapmesh-declined without a proof, and an empty reply",
+					tc.says, got, answer)
 			}
 			l.endsWith(tc.number, tc.says)
 		})
@@ -116,7 +119,7 @@ func TestAFailedLoginSaysWhoseFaultItIs(t *testing.T) {
 			l.server.sends(packets(2, tc.answer))
 			l.endsWith(tc.number, tc.says)
 			if strings.Contains(l.server.takes(), password) {
-				t.Errorf("after %q, the password is sent as it is", tc.answer)
+				t.Errorf("after the response %q, the password was sent in plain text", tc.answer)
 			}
 		})
 	}
@@ -133,7 +136,7 @@ func TestAServerWithoutTLSGetsNoProof(t *testing.T) {
 		l.user.sends(login("reader", classic))
 		l.endsWith(1053, "does not offer TLS")
 		if got := parseLogin(t, l.server.takes()); len(got.Proof) > 0 {
-			t.Errorf("it gets %+v", got)
+			t.Errorf("the server received the login %+v, want no password proof", got)
 		}
 	})
 }
@@ -142,10 +145,11 @@ func TestTheUserDoesNotWaitLongForAServerThatHangs(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l, began := newLink(t), time.Now()
 		if l.endsWith(1053, "timeout"); time.Since(began) != 10*time.Second {
-			t.Errorf("it has taken %s", time.Since(began))
+			t.Errorf("the login failed after %s, want 10s", time.Since(began))
 		}
 		if got := parseLogin(t, l.server.takes()); got.User != "iapmesh-declined" || got.Method != mysqlwire.CachingSHA2 {
-			t.Errorf("when it recovers, the server finds %+v", got)
+			t.Errorf("login that the server reads after it recovers = %+v, want iapmesh-declined with caching_sha2_password",
+				got)
 		}
 	})
 }

@@ -51,12 +51,12 @@ func TestLongMaskedStatement(t *testing.T) {
 
 		shown := strings.Join(l.recorded("statement more", "sql"), "")
 		if !strings.HasSuffix(shown, "DROP TABLE t") || strings.Join(l.recorded("full_text"), "") != sql {
-			t.Error("viewers lack the end of the text, or owners lack a part of it")
+			t.Error("want the masked text to end with DROP TABLE t, and the full_text events to hold the whole statement")
 		}
 
 		for _, e := range l.events {
 			if strings.Contains(fmt.Sprint(e.Detail), "secret") || e.Content != nil && !e.KeepContent {
-				t.Fatalf("an event has the password, or content that this route drops: %.200v", e.Detail)
+				t.Fatalf("event %.200v has the password in its details, or content without KeepContent", e.Detail)
 			}
 		}
 	})

@@ -72,7 +72,7 @@ func TestProbe(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			f := probes(t, &mysql.Gateway{}, tc.server, nil)
 			if f == nil || !strings.Contains(f.Cause, tc.says) || !strings.Contains(f.Remedy, tc.advice) {
-				t.Errorf("%+v, want %q and %q", f, tc.says, tc.advice)
+				t.Errorf("probe failure = %+v, want cause %q and remedy %q", f, tc.says, tc.advice)
 			}
 		})
 	}
@@ -99,11 +99,11 @@ func TestUnverifiedServerGetsADeclinedLogin(t *testing.T) {
 			for range 2 { // the second probe may resume a TLS session
 				failed := probes(t, g, f, config)
 				if (failed == nil) != (name == "trusted") || failed != nil && failed.Risk != probe.AbortsLogin {
-					t.Errorf("%s: %+v", name, failed)
+					t.Errorf("%s: probe failure = %+v, want none if trusted, and otherwise the risk AbortsLogin", name, failed)
 				}
 			}
 			if got := f.seen(""); !slices.Equal(got, slices.Repeat(want, 2)) {
-				t.Errorf("%s: the server has got %q", name, got)
+				t.Errorf("%s: the server received %q, want %q twice", name, got, want)
 			}
 		}
 	})
@@ -124,12 +124,13 @@ func TestAbortedHandshakesStayBelowTheLimit(t *testing.T) {
 		}
 		aborted, declined := len(f.seen("aborted")), len(f.seen("denied iapmesh-declined"))
 		if aborted < 20 || aborted > 80 || declined < 100 || !strings.Contains(last.Cause, "protocol version") {
-			t.Errorf("%d aborted handshakes and %d declined ones; the last failure is %+v", aborted, declined, last)
+			t.Errorf("%d aborted handshakes, %d declined logins, last failure %+v; want 20 to 80, at least 100, and a protocol version error",
+				aborted, declined, last)
 		}
 
 		config.MinVersion = tls.VersionTLS12
 		if failed := probes(t, g, f, config); failed != nil {
-			t.Errorf("after a repair of the upstream: %+v", failed)
+			t.Errorf("probe after fixing the TLS version = %+v, want success", failed)
 		}
 	})
 }
@@ -150,11 +151,11 @@ func TestLoginsThatFailTogetherCauseAShortPause(t *testing.T) {
 		}
 
 		if probes(t, g, &fakeServer{}, nil) == nil {
-			t.Error("there is no pause")
+			t.Error("the probe succeeded right after the failed logins, want a pause")
 		}
 		elapse(11 * time.Second)
 		if failed := probes(t, g, &fakeServer{}, nil); failed != nil {
-			t.Errorf("after the first pause: %+v", failed)
+			t.Errorf("probe after the pause = %+v, want success", failed)
 		}
 	})
 }
@@ -175,7 +176,7 @@ func TestIdentityQueryLeavesNoWarning(t *testing.T) {
 			last := len(row) - len(packets(0, eof))
 			l.server.sends(row[:last] + packets(row[last+3], warning))
 			if got := l.server.takes(); got != query("SELECT 1") {
-				t.Fatalf("after a warning, the database gets %q", got)
+				t.Fatalf("after a warning, the database received %q, want SELECT 1 to clear it", got)
 			}
 
 			l.server.sends(packets(1, ok))
@@ -216,7 +217,7 @@ func TestRefusedHostIsReported(t *testing.T) {
 		l.server.sends(packets(0, failure(1130, "Host is not allowed")))
 		l.endsWith(1130, "Host is not allowed")
 		if len(asked) == 0 || (<-asked).Account != "reader" {
-			t.Error("no probe follows")
+			t.Error("the monitor was not asked to probe the account reader after the refusal")
 		}
 	})
 }
@@ -232,7 +233,8 @@ func TestUserDoesNotGetIntoTheSandbox(t *testing.T) {
 
 		l.endsWith(1820, "the mesh cannot log in")
 		if got := l.server.takes(); strings.Contains(got, "mine") || len(asked) == 0 {
-			t.Errorf("the database gets %q, and %d probes follow", got, len(asked))
+			t.Errorf("the database received %q and %d probes were requested, want no SET PASSWORD and at least one probe",
+				got, len(asked))
 		}
 	})
 }
@@ -246,7 +248,7 @@ func TestSlowAuditLogDeclinesTheLogin(t *testing.T) {
 
 		elapse(9500 * time.Millisecond)
 		if got := parseLogin(t, l.server.takes()); got.User != "iapmesh-declined" {
-			t.Errorf("the database gets %+v", got)
+			t.Errorf("the database received the login %+v, want iapmesh-declined", got)
 		}
 		l.endsWith(1105, "waited too long")
 	})

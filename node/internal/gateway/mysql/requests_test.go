@@ -51,7 +51,8 @@ func TestNoCommandGoesAroundTheRecord(t *testing.T) {
 			case before+after == "" && strings.Contains(answer, "#42000iapmesh: ") && l.recorded("refused") != nil:
 				l.passes(query("SELECT 1"), ok)
 			default:
-				t.Errorf("command %d: the database gets %q before the record, and %q after it", first, before, after)
+				t.Errorf("command %d: the database received %q before the audit record and %q after it, want it refused or recorded first",
+					first, before, after)
 			}
 		})
 	}
@@ -64,7 +65,7 @@ func TestAStatementWithoutARecordDoesNotRun(t *testing.T) {
 		l.user.sends(query("DROP TABLE orders"))
 		l.endsWith(1053, "could not be recorded")
 		if got := l.server.takes(); got != "" || len(l.dialed) > 0 {
-			t.Errorf("the database gets %q, or a KILL", got)
+			t.Errorf("the database received %q, want nothing and no connection for a KILL", got)
 		}
 	})
 }
@@ -95,7 +96,7 @@ func TestEachAnswerEndsWhereItDoes(t *testing.T) {
 			want := []string{"1|UPDATE|256|||", "2|SELECT|3|||", "3|CALL|3|||", "4|FAILS|1|42000|1317|interrupted",
 				"5|SELECT|0|||", "6|SELECT|0|||", "7|SELECT|1|||", "8||1|||", "9||0|||"}
 			if got := l.recorded("result", "statement", "sql", "rows", "error", "errno", "message"); !slices.Equal(got, want) {
-				t.Errorf("the results are %q", got)
+				t.Errorf("recorded results = %q, want %q", got, want)
 			}
 		})
 	}
@@ -112,7 +113,7 @@ func TestLongPacketsPassWhole(t *testing.T) {
 		for _, piece := range l.recorded("statement more", "quoted", "sql") {
 			quoted, text, _ := strings.Cut(piece, "|")
 			if len(text) > 8<<10 || quoted == "" && strings.Contains(text, `"`) {
-				t.Fatalf("an event has %d bytes, or does not say that it is quoted", len(text))
+				t.Fatalf("an event has %d bytes, want at most 8 KiB, and the quoted flag if it contains quotes", len(text))
 			}
 			whole.WriteString(text)
 		}
@@ -120,10 +121,11 @@ func TestLongPacketsPassWhole(t *testing.T) {
 		plain, rest, _ := strings.Cut(whole.String(), `"`)
 		quoted, rest, _ := strings.Cut(rest, `"`)
 		if text, err := strconv.Unquote(`"` + quoted + `"`); plain+text+rest != sql || err != nil {
-			t.Errorf("%d of %d bytes are recorded: %v", len(plain+text+rest), len(sql), err)
+			t.Errorf("%d bytes are recorded (error %v), want the statement's %d bytes unchanged",
+				len(plain+text+rest), err, len(sql))
 		}
 		if got := l.recorded("result", "rows"); got[0] != "2" {
-			t.Errorf("the rows are %q", got)
+			t.Errorf("recorded row counts = %q, want 2", got)
 		}
 	})
 }
@@ -144,7 +146,7 @@ func TestABadPacketEndsTheConnectionWithAnError(t *testing.T) {
 			l := loggedIn(t, classic)
 			l.user.sends(tc.sent)
 			if l.endsWith(tc.number, tc.says); l.server.takes() != "" {
-				t.Errorf("%s: the database has got some of it", tc.says)
+				t.Errorf("%s: the database received part of the invalid packet, want nothing", tc.says)
 			}
 		})
 	}
@@ -169,7 +171,7 @@ func TestTheDatabaseCannotAskForAFile(t *testing.T) {
 		l.server.sends(packets(1, "\xfb/etc/passwd"))
 		<-l.served
 		if got := l.user.takes(); strings.Contains(got, "passwd") || !strings.Contains(got, "asks for a file") {
-			t.Errorf("the user gets %q", got)
+			t.Errorf("the user received %q, want an error instead of the file request", got)
 		}
 	})
 }
@@ -193,7 +195,7 @@ func TestARunningStatementIsKilledWhenItsConnectionEnds(t *testing.T) {
 
 			tc.end(l)
 			if synctest.Wait(); (len(l.dialed) > 0) != tc.kill {
-				t.Fatalf("%s: %d other connections", name, len(l.dialed))
+				t.Fatalf("%s: the gateway opened %d extra connections, want one for a KILL: %v", name, len(l.dialed), tc.kill)
 			}
 			if tc.kill {
 				other := <-l.dialed
@@ -203,7 +205,7 @@ func TestARunningStatementIsKilledWhenItsConnectionEnds(t *testing.T) {
 				other.takes()
 				other.sends(identityRow(true, "9", "a", clientPort))
 				if got := other.takes(); got != query("KILL 4711") || account != "reader" {
-					t.Errorf("%s: %s sends %q", name, account, got)
+					t.Errorf("%s: the extra connection logged in as %s and sent %q, want reader and KILL 4711", name, account, got)
 				}
 				other.sends(packets(1, ok))
 			}
@@ -214,7 +216,8 @@ func TestARunningStatementIsKilledWhenItsConnectionEnds(t *testing.T) {
 			}
 			events := strings.Join(l.recorded("result cancel", "error", "process"), " ")
 			if strings.Contains(events, "interrupted") != tc.running || strings.Contains(events, "4711") != tc.kill {
-				t.Errorf("%s: the events are %q", name, events)
+				t.Errorf("%s: recorded events = %q, want interrupted = %v and a cancel of 4711 = %v",
+					name, events, tc.running, tc.kill)
 			}
 		})
 	}
@@ -226,7 +229,7 @@ func TestAKillThatFailsIsRecorded(t *testing.T) {
 		l.end(errors.New("revoked"))
 		<-l.served
 		if got := l.recorded("not_cancelled", "message"); len(got) != 1 || !strings.Contains(got[0], "Too many") {
-			t.Errorf("%q", got)
+			t.Errorf("not_cancelled messages = %q, want one with the server's error", got)
 		}
 	})
 }
@@ -238,7 +241,7 @@ func TestTheUserLearnsWhyTheDatabaseEndsAnIdleConnection(t *testing.T) {
 		synctest.Wait()
 		l.server.sends(why)
 		if <-l.served; l.user.takes() != why {
-			t.Error("the user has not got the error")
+			t.Error("the user did not receive the server's inactivity error")
 		}
 	})
 }
@@ -259,11 +262,11 @@ func TestParametersAreContent(t *testing.T) {
 			l.passes(packets(0, executes+values), failure(1062, "Duplicate entry 'secret'"))
 
 			if got := strings.Join(l.recorded("parameters"), ""); content && got != want || !content && got != "" {
-				t.Errorf("with content %t, the parameters are %q", content, got)
+				t.Errorf("with content = %t, recorded parameters = %q; want them only with content", content, got)
 			}
 			got := l.recorded("statement result", "statement", "prepared_by", "sql", "errno", "message")
 			if !slices.Equal(got, []string{"1||INSERT||", "2|1|INSERT||", "2||INSERT|1062|"}) {
-				t.Errorf("the events are %q", got)
+				t.Errorf("recorded events = %q, want the prepare, the execution and its error number without the message", got)
 			}
 		})
 	}
@@ -300,7 +303,8 @@ func TestPasswordsAreHiddenOnlyWhereNothingElseCanHide(t *testing.T) {
 				got = unquoted
 			}
 			if message := l.recorded("result", "message")[0]; got != want || (message == "") != (sent != want) {
-				t.Errorf("%q is recorded as %q, with the message %q", sent, got, message)
+				t.Errorf("%q is recorded as %q with the error message %q, want %q, and no message if anything was masked",
+					sent, got, message, want)
 			}
 		})
 	}
@@ -323,7 +327,7 @@ func FuzzConnection(f *testing.F) {
 			for len(got) > 0 {
 				size, sequence := mysqlwire.Header(got)
 				if sequence != 0 || size == 0 || !strings.Contains(fromUser, string(got[:mysqlwire.HeaderSize+size])) {
-					t.Fatalf("the database gets %q", got)
+					t.Fatalf("the database received %q, want only whole commands that the user sent", got)
 				}
 				if first := got[mysqlwire.HeaderSize]; first == 0x03 || first == 0x16 || first == 0x17 {
 					statements++
@@ -332,7 +336,7 @@ func FuzzConnection(f *testing.F) {
 			}
 
 			if n := len(l.recorded("statement prepare")); n < statements {
-				t.Errorf("%d statements have %d records", statements, n)
+				t.Errorf("%d statements reached the database, but only %d were recorded", statements, n)
 			}
 		})
 	})

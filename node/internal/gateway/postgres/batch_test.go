@@ -97,12 +97,13 @@ func TestEachRowOfABatchIsOnDiskBeforeItRuns(t *testing.T) {
 				content += string(e.Content)
 			}
 			if run := strings.Count(passed, execute("")); run > counted || counted > rows || syncs > 8 {
-				h.t.Fatalf("%d rows have run, and %d are recorded, with %d syncs", run, counted, syncs)
+				h.t.Fatalf("%d rows were forwarded and %d recorded after %d syncs; want every forwarded row recorded once, with at most 8 syncs",
+					run, counted, syncs)
 			}
 		}
 
 		if content != want.String() {
-			h.t.Errorf("%d of %d bytes of the parameters are recorded", len(content), want.Len())
+			h.t.Errorf("%d bytes of parameters are recorded, want the %d bytes that were sent", len(content), want.Len())
 		}
 	})
 }
@@ -123,14 +124,14 @@ func TestLongParametersAreNotHeld(t *testing.T) {
 			resume()
 			passed := h.db.takes()
 			if len(passed) < 4<<20-64<<10 {
-				h.t.Errorf("%d bytes have passed", len(passed))
+				h.t.Errorf("%d bytes were forwarded, want nearly all of the 4 MiB sent so far", len(passed))
 			}
 
 			h.user.sends(message[4<<20:])
 			h.gets(h.db, message[len(passed):])
 			e := h.recorded()
 			if len(e) != 10 || !strings.HasPrefix(string(e[1].Content), `$1 = "xxx`) || e[9].Detail["event"] != "cut" {
-				h.t.Errorf("%d events", len(e))
+				h.t.Errorf("got %d events, want 10, with the start of the parameter and a final cut event", len(e))
 			}
 		})
 
@@ -140,7 +141,7 @@ func TestLongParametersAreNotHeld(t *testing.T) {
 			h.cancels(key)
 			resume()
 			if got := h.db.takes(); len(got) > 200 || !strings.HasSuffix(got, syncs+query("next")) {
-				h.t.Errorf("the database got %.200q", got)
+				h.t.Errorf("the database received %.200q, want the long message dropped and the next query forwarded", got)
 			}
 		})
 	}

@@ -23,7 +23,7 @@ func (h *harness) hasOutcome(want ...string) {
 		}
 	}
 	if !slices.Equal(got, want) {
-		h.t.Errorf("the outcome is %q, want %q", got, want)
+		h.t.Errorf("recorded cancel events = %q, want %q", got, want)
 	}
 }
 
@@ -41,7 +41,7 @@ func TestCancelDelivery(t *testing.T) {
 	hasResent := func(h *harness, want int32) {
 		h.t.Helper()
 		if got := h.resent.Load(); got != want {
-			h.t.Errorf("%d more cancel requests, want %d", got, want)
+			h.t.Errorf("the cancel request was repeated %d times, want %d", got, want)
 		}
 	}
 
@@ -110,7 +110,7 @@ func TestCancelDelivery(t *testing.T) {
 		passes(time.Minute)
 		hasResent(h, 22)
 		if got := h.user.takes(); !strings.HasPrefix(got, "N") || !strings.Contains(got, "still running") {
-			h.t.Errorf("the user gets %q", got)
+			h.t.Errorf("the user received %q, want a notice that the statement is still running", got)
 		}
 
 		h.db.sends(complete("INSERT 0 1"), ready)
@@ -172,7 +172,7 @@ func TestServerDisconnectAddsNoError(t *testing.T) {
 			h.db.conn.Close()
 
 			if err := <-h.served; err == nil {
-				h.t.Error("the audit log gets no reason")
+				h.t.Error("Serve returned nil, want an error as the reason for the audit log")
 			}
 			h.gets(h.user, c.lastWords)
 		})

@@ -148,7 +148,7 @@ func TestACancelledStatement(t *testing.T) {
 		resume := held(h, query("a"))
 		h.cancels(key + "2")
 		if h.gateway.Cancel("another route", []byte(key)) {
-			h.t.Error("the key counts for another route")
+			h.t.Error("Cancel accepted the key for another route, want false")
 		}
 		resume()
 		h.gets(h.db, query("a"))

@@ -55,7 +55,8 @@ func TestEndReportsWhetherStatementStopped(t *testing.T) {
 				}
 			}
 			if (got == "") != (c.notCancelled == "") || !strings.Contains(got, c.notCancelled) || leftRunning != c.leftRunning {
-				h.t.Errorf("not_cancelled: %q, left running: %t; want %q, %t", got, leftRunning, c.notCancelled, c.leftRunning)
+				h.t.Errorf("not_cancelled message = %q, left running = %t; want %q, %t",
+					got, leftRunning, c.notCancelled, c.leftRunning)
 			}
 		})
 	}
@@ -72,7 +73,7 @@ func TestPipelineAtDatabaseIsResetBeforeCancel(t *testing.T) {
 		h.end(errors.New("revoked"))
 		h.gets(h.second, first(cancelCode, key))
 		if !server.wasReset.Load() {
-			h.t.Error("the database can go on with the next statement")
+			h.t.Error("the database connection was not reset, so the database could run the next pipelined statement")
 		}
 	})
 }

@@ -160,7 +160,8 @@ func (h *harness) Record(events ...gate.Event) error {
 	defer h.mu.Unlock()
 	for _, e := range events {
 		if size := len(fmt.Sprint(e.Detail)); size > 8<<10 || len(e.Content) > 8<<10 {
-			h.t.Errorf("an event has %d bytes of details, and %d of content", size, len(e.Content))
+			h.t.Errorf("an event has %d bytes of details and %d bytes of content, want at most 8 KiB each",
+				size, len(e.Content))
 		}
 	}
 	h.events = append(h.events, events...)
@@ -238,7 +239,7 @@ func (h *harness) logsInWithKey(key string) *harness {
 func (h *harness) gets(p *peer, messages ...string) {
 	h.t.Helper()
 	if got, want := p.takes(), strings.Join(messages, ""); got != want {
-		h.t.Errorf("got %.300q, want %.300q", got, want)
+		h.t.Errorf("the peer received %.300q, want %.300q", got, want)
 	}
 }
 
@@ -247,10 +248,10 @@ func (h *harness) isTold(code, text string) {
 	h.t.Helper()
 	got := h.user.takes()
 	if !strings.Contains(got, "FATAL\x00C"+code+"\x00") || !strings.Contains(got, text) {
-		h.t.Errorf("the user got %q, want error %s with %q", got, code, text)
+		h.t.Errorf("the user received %q, want FATAL error %s with %q", got, code, text)
 	}
 	if err := <-h.served; err == nil || errors.Is(err, io.EOF) {
-		h.t.Errorf("the reason for the audit log is %v", err)
+		h.t.Errorf("Serve returned %v, want an error other than EOF as the reason for the audit log", err)
 	}
 }
 

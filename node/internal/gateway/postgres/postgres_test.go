@@ -23,7 +23,7 @@ func TestLogin(t *testing.T) {
 		sent := h.db.takes()
 		for _, want := range []string{"user\x00reader\x00", "ana@example.com psql\x00", "options\x00-c role=x\x00"} {
 			if !strings.Contains(sent, want) || strings.Contains(sent, "owner") {
-				h.t.Errorf("the database got %q, want %q", sent, want)
+				h.t.Errorf("the database received %q, want it to contain %q and not the role owner", sent, want)
 			}
 		}
 
@@ -79,7 +79,7 @@ func TestEnvironmentOfTheNodeIsIgnored(t *testing.T) {
 		h := newHarness(t).serve()
 		h.user.sends(startup(0, "user", "reader"))
 		if got := h.db.takes(); len(got) != len(startup(0, "user", "reader", "application_name", "ana@example.com")) {
-			t.Errorf("the database got %q", got)
+			t.Errorf("the database received %q, want only user and application_name in the startup message", got)
 		}
 		h.db.sends(loggedIn, ready)
 		h.gets(h.user, loggedIn, ready)
@@ -102,7 +102,7 @@ func TestProtocolVersions(t *testing.T) {
 		run(t, name, func(h *harness) {
 			h.serve().user.sends(startup(c.user, append(c.option, "user", "reader")...))
 			if got := h.db.takes(); got[4:8] != u32(3<<16|c.asked) || strings.Contains(got, "_pq_") {
-				h.t.Errorf("the database got %q", got)
+				h.t.Errorf("the database received %q, want minor version %v and no _pq_ option", got, c.asked)
 			}
 			h.db.sends(c.answer, loggedIn, msg('K', key), ready)
 			h.gets(h.user, c.told, loggedIn, msg('K', key), ready)
@@ -130,7 +130,7 @@ func TestNothingRunsBeforeItsRecord(t *testing.T) {
 
 				h.gets(h.db)
 				if got := h.user.takes(); !strings.Contains(got, "could not be recorded") {
-					h.t.Errorf("the user got %q", got)
+					h.t.Errorf("the user received %q, want an error that the statement could not be recorded", got)
 				}
 			})
 		}
@@ -150,7 +150,7 @@ func TestAStatementHasOneSync(t *testing.T) {
 			h.db.sends(complete("SELECT 0"), ready)
 		}
 		if h.syncs != 20 {
-			h.t.Errorf("%d syncs for 20 statements", h.syncs)
+			h.t.Errorf("Record was called %d times for 20 statements, want 20", h.syncs)
 		}
 	})
 }
@@ -164,7 +164,7 @@ func TestDuration(t *testing.T) {
 			h.db.sends(complete("DO"), ready)
 		}
 		if e := h.recorded(); e[2].Detail["duration_ms"] != "300.000" || e[3].Detail["duration_ms"] != "20.000" {
-			h.t.Errorf("recorded %v", e)
+			h.t.Errorf("events = %v, want results with durations of 300 ms and 20 ms", e)
 		}
 	})
 }
@@ -197,14 +197,14 @@ func TestTheEndCancels(t *testing.T) {
 	cancelled := func(h *harness) {
 		h.gets(h.second, first(cancelCode, key))
 		if h.stream.Server.(*resettable).wasReset.Load() {
-			h.t.Error("the connection is closed before the cancel request, so a pooler has forgotten the key")
+			h.t.Error("the connection was reset before the cancel request, so a pooler would already have forgotten the key")
 		}
 		h.second.conn.Close()
 		h.db.sends(row[3:], isCancelled, ready)
 		h.hasRecorded("statement 1, sql=SELECT pg_sleep(1000)",
 			"result 1, error=interrupted, rows=0, sql=SELECT pg_sleep(1000)", "end")
 		if n := h.resent.Load(); n != 8 {
-			h.t.Errorf("%d more cancel requests, for the other servers of a load balancer", n)
+			h.t.Errorf("the cancel request was repeated %d times, want 8 to reach the other servers behind a load balancer", n)
 		}
 	}
 
@@ -239,7 +239,7 @@ func TestTheEndCancels(t *testing.T) {
 		h.gets(h.db, msg('X', ""))
 		h.gets(h.second)
 		if err := <-h.served; err != nil {
-			h.t.Error(err)
+			h.t.Errorf("Serve after Terminate: got error %v, want nil", err)
 		}
 	})
 }
@@ -295,7 +295,7 @@ func FuzzMessages(f *testing.F) {
 
 			passed, queries := h.db.takes(), 0
 			if !strings.HasPrefix(user, passed) {
-				t.Fatalf("the database got %q", passed)
+				t.Fatalf("the database received %q, want a prefix of the user's bytes", passed)
 			}
 
 			for len(passed) >= 5 {
@@ -307,7 +307,7 @@ func FuzzMessages(f *testing.F) {
 				queries -= strings.Count(e.Detail["event"], "statement")
 			}
 			if queries > 0 {
-				t.Errorf("%d queries have no record", queries)
+				t.Errorf("%d forwarded queries have no audit record", queries)
 			}
 		})
 	})

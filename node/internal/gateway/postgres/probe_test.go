@@ -149,12 +149,12 @@ func TestProbe(t *testing.T) {
 				}})
 			serving.Wait()
 			if got := strings.Join(c.db.got, " "); !strings.HasPrefix(verdict(err), c.want) || got != c.got {
-				t.Errorf("%s, and the database got %q; want %s, and %q", verdict(err), got, c.want, c.got)
+				t.Errorf("probe result = %s and the database received %q, want %s and %q", verdict(err), got, c.want, c.got)
 			}
 
 			f, failed := errors.AsType[*probe.Failure](err)
 			if failed && c.want == refusedPassword && !strings.Contains(f.Remedy, "VALID UNTIL") {
-				t.Errorf("the remedy does not mention expiry: %s", f.Remedy)
+				t.Errorf("remedy = %s, want it to mention VALID UNTIL", f.Remedy)
 			}
 		})
 	}
@@ -204,7 +204,7 @@ func TestAFailedLoginIsProbedUnlessTheUserHasCausedIt(t *testing.T) {
 
 			passes(time.Minute)
 			if (len(asked) > 0) != c.probed || c.probed && (<-asked).Account != "reader" {
-				h.t.Errorf("want a probe: %t", c.probed)
+				h.t.Errorf("probes requested = %d, want a probe of the account reader: %t", len(asked), c.probed)
 			}
 		})
 	}

@@ -49,12 +49,12 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 		others, _ := h.stream.Quota.Another() // cannot fail, because there is only one other connection
 		h.logsIn().user.sends(strings.Repeat(query(sql), 2000))
 		if isFree(others, 2<<20) {
-			h.t.Error("they do not count")
+			h.t.Error("unanswered statements hold less than 2 MiB of the quota, want them counted")
 		}
 		h.db.sends(strings.Repeat(complete("SELECT 0")+ready, 2000))
 		h.user.sends(query("commit"))
 		if !isFree(others, 32<<10) {
-			h.t.Error("they count after their answers")
+			h.t.Error("the statements still hold quota after their responses, want it released")
 		}
 	})
 
@@ -63,7 +63,7 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 		h.logsIn().wait.Store(int64(time.Hour))
 		h.user.sends(strings.Repeat(query(sql), 2000))
 		if isFree(others, 200<<10) {
-			h.t.Error("they do not count")
+			h.t.Error("statements that wait for the budget hold less than 200 KiB of the quota, want them counted")
 		}
 	})
 
@@ -74,7 +74,7 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 		h.user.sends(strings.Repeat(query(sql), 2000))
 		others.Add(-128 << 20)
 		if !isFree(others, 160<<10) || h.user.takes() != "" {
-			h.t.Error("it has read on, or has ended")
+			h.t.Error("at the limit, the gateway kept reading or sent an error, want it to pause reading")
 		}
 	})
 
@@ -90,14 +90,14 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 			prepare(i)
 		}
 		if isFree(others, 200<<10) {
-			h.t.Error("they do not count")
+			h.t.Error("prepared statements hold less than 200 KiB of the quota, want them counted")
 		}
 
 		others.Add(128 << 20)
 		prepare(200)
 		others.Add(-128 << 20)
 		if !isFree(others, 32<<10) {
-			h.t.Error("they are kept at the limit")
+			h.t.Error("prepared statements still hold quota after the limit was reached, want them dropped")
 		}
 	})
 }

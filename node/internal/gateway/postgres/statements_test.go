@@ -149,14 +149,16 @@ func TestLongMessages(t *testing.T) {
 			got += strings.ToValidUTF8(e.Detail["sql"], "?")
 		}
 		if got != sql || h.syncs != 1 {
-			h.t.Errorf("%d of %d bytes, with %d syncs", len(got), len(sql), h.syncs)
+			h.t.Errorf("recorded %d bytes of a %d-byte statement with %d syncs, want all of it with 1 sync",
+				len(got), len(sql), h.syncs)
 		}
 	})
 
 	run(t, "a word stays in one piece", func(h *harness) {
 		h.logsIn().user.sends(query(strings.Repeat(" ", 7<<10-15) + "DROP TABLE invoices_2025"))
 		if e := h.recorded(); len(e) != 2 || e[1].Detail["sql"] != "invoices_2025" {
-			h.t.Errorf("the last of %d pieces is %q", len(e), e[len(e)-1].Detail["sql"])
+			h.t.Errorf("got %d pieces, the last is %q; want 2, the last being invoices_2025",
+				len(e), e[len(e)-1].Detail["sql"])
 		}
 	})
 
@@ -164,7 +166,7 @@ func TestLongMessages(t *testing.T) {
 		h.content = true
 		h.logsIn().user.sends(bind("", "", strings.Repeat("x", 1<<20)), syncs)
 		if e := h.recorded(); len(e) != 10 || e[9].Detail["event"] != "cut" {
-			h.t.Errorf("%d events", len(e))
+			h.t.Errorf("got %d events, want 10, ending with a cut event", len(e))
 		}
 	})
 
@@ -174,7 +176,7 @@ func TestLongMessages(t *testing.T) {
 		h.db.sends("D", part)
 		for _, p := range []*peer{h.db, h.user} {
 			if got := p.takes(); len(got) < 64<<10 || !strings.HasPrefix(part, got[1:]) {
-				h.t.Errorf("%d bytes have passed", len(got))
+				h.t.Errorf("%d bytes were forwarded, want at least 64 KiB of the incomplete message", len(got))
 			}
 		}
 	})

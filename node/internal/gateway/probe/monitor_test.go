@@ -83,7 +83,7 @@ func (w *testProxy) probe(ctx context.Context, t *probe.Trial) error {
 	result, slow := w.result, w.slow
 	w.probes++
 	if w.probes != len(w.records) {
-		w.t.Errorf("probe %d after %d records", w.probes, len(w.records))
+		w.t.Errorf("probe %d started with %d audit records, want one record before each probe", w.probes, len(w.records))
 	}
 
 	f, _ := errors.AsType[*probe.Failure](result)
@@ -127,7 +127,7 @@ func (w *testProxy) warns(want ...string) {
 		got = append(got, f.Cause)
 	}
 	if !slices.Equal(got, want) {
-		w.t.Errorf("after %s, it warns of %q, want %q", time.Since(w.began), got, want)
+		w.t.Errorf("after %s, failing logins = %q, want %q", time.Since(w.began), got, want)
 	}
 }
 
@@ -137,7 +137,7 @@ func (w *testProxy) hasSent(want string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if got := fmt.Sprint(w.sent); got != "["+want+"]" {
-		w.t.Errorf("the server got the credential at %s, want [%s]", got, want)
+		w.t.Errorf("the server received the credential at %s, want [%s]", got, want)
 	}
 }
 
@@ -180,7 +180,7 @@ func TestPace(t *testing.T) {
 						}
 						w.Failed(deploy, "", c.risk)
 						if c.risk != probe.Harmless && !errors.As(w.doctor(deploy), new(*probe.Failure)) {
-							w.t.Fatal("doctor has no finding")
+							w.t.Fatal("Check did not return a Failure for the refused login")
 						}
 					}
 					w.hasSent(c.want)
@@ -203,7 +203,7 @@ func TestAPromptRepairShowsWithinAMinute(t *testing.T) {
 
 			w.passes(24 * time.Hour)
 			if len(w.records) != 2 || w.records[0] != "admin/ana" || w.records[1] != "" {
-				w.t.Errorf("records by %q", w.records)
+				w.t.Errorf("callers in the audit records = %q, want admin/ana and then one automatic probe", w.records)
 			}
 		})
 	}
@@ -282,7 +282,7 @@ func TestManyAccountsDoNotGetTheProxyBanned(t *testing.T) {
 				routes.Go(func() {
 					l := probe.Login{Route: fmt.Sprint("r", i), Upstream: deploy.Upstream, Account: fmt.Sprint("a", i)}
 					if w.doctor(l) == nil {
-						w.t.Error("doctor says OK")
+						w.t.Error("Check returned nil for a refused login, want an error")
 					}
 				})
 			}
@@ -292,11 +292,11 @@ func TestManyAccountsDoNotGetTheProxyBanned(t *testing.T) {
 
 		for i := 4; i < len(w.sent); i++ {
 			if w.sent[i]-w.sent[i-4] < 10*time.Minute {
-				w.t.Fatalf("five refusals within ten minutes: %v", w.sent)
+				w.t.Fatalf("the server refused five logins within ten minutes, want at most four; attempts at %v", w.sent)
 			}
 		}
 		if len(w.sent) < 10 {
-			w.t.Errorf("it has given up: %v", w.sent)
+			w.t.Errorf("attempts at %v, want at least 10 in an hour", w.sent)
 		}
 	})
 }
@@ -310,7 +310,7 @@ func TestAUserCanNeitherRaiseAWarningNorHammerAServer(t *testing.T) {
 			w.passes(time.Second)
 		}
 		if len(w.sent) != 3 {
-			w.t.Errorf("probes at %v, want one in 30 s", w.sent)
+			w.t.Errorf("probes at %v, want 3: one every 30s", w.sent)
 		}
 	})
 }
@@ -320,7 +320,7 @@ func TestNoRecordNoLogin(t *testing.T) {
 	withProxy(t, setting{result: refusal(probe.Harmless), disk: errors.New("it is full")}, func(w *testProxy) {
 		w.Failed(deploy, "", probe.Harmless)
 		if err := w.doctor(deploy); !errors.As(err, new(*probe.Unproved)) || !strings.Contains(err.Error(), "it is full") {
-			w.t.Errorf("doctor gets %v", err)
+			w.t.Errorf("Check: got error %v, want Unproved with the audit log's error", err)
 		}
 		w.passes(time.Minute)
 		w.hasSent("")
@@ -336,7 +336,7 @@ func TestOnlyAServerThatIsTooSlowForUsersIsAWarning(t *testing.T) {
 	for slow, want := range map[time.Duration][]string{6 * time.Second: nil, time.Hour: {"it does not answer"}} {
 		withProxy(t, setting{slow: slow}, func(w *testProxy) {
 			if err := w.doctor(deploy); !errors.Is(err, context.DeadlineExceeded) {
-				w.t.Errorf("doctor gets %v", err)
+				w.t.Errorf("Check: got error %v, want DeadlineExceeded", err)
 			}
 			w.warns()
 			w.passes(15 * time.Second)

@@ -16,7 +16,7 @@ func TestAbortedLoginsSlowOnlyTheirRoute(t *testing.T) {
 
 		w.change(func(s *setting) { s.result = nil })
 		if err := w.doctor(probe.Login{Route: "other", Upstream: deploy.Upstream, Account: "deploy"}); err != nil {
-			t.Errorf("another route to the same server: %v", err)
+			t.Errorf("Check of another route to the same server: got error %v, want nil", err)
 		}
 
 		w.change(func(s *setting) { s.route++ })
@@ -41,7 +41,7 @@ func TestAddressesOfANameShareOnePace(t *testing.T) {
 			w.passes(step.wait)
 			w.change(func(*setting) {
 				if len(w.sent) == 0 || len(w.sent) > step.most {
-					t.Errorf("the password was sent at %v", w.sent)
+					t.Errorf("the password was sent at %v, want between 1 and %d attempts", w.sent, step.most)
 				}
 			})
 		}

@@ -27,7 +27,7 @@ func TestPasswordInACommentIsMasked(t *testing.T) {
 				sent, shown := expand(strings.Replace(form, "TEXT", text, 1))
 				got := mask(d, sent)
 				if got != (sqlmask.Text{SQL: shown, Full: sent, Private: true}) {
-					t.Errorf("%q became %#v", sent, got)
+					t.Errorf("masking %q = %#v, want the comment masked and the full text private", sent, got)
 				}
 			}
 		}
@@ -47,7 +47,7 @@ func TestCommentAboutPasswordsIsUnchanged(t *testing.T) {
 				sent, _ := expand(strings.Replace(form, "TEXT", text, 1))
 				got := mask(d, sent)
 				if got != (sqlmask.Text{SQL: sent}) {
-					t.Errorf("%q became %#v", sent, got)
+					t.Errorf("masking %q = %#v, want it unchanged", sent, got)
 				}
 			}
 		}

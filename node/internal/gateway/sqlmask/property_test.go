@@ -115,10 +115,10 @@ func checkScript(t *testing.T, seed uint64) {
 
 	got := mask(s.dialect, sql)
 	if strings.Contains(got.SQL, marker) {
-		t.Errorf("seed %d: a password survives in\n%q\n%q", seed, sql, got.SQL)
+		t.Errorf("seed %d: a password is not masked:\n sent %q\nshown %q", seed, sql, got.SQL)
 	}
 	if len(statements) > 1 && got.SQL != sql && got.Full != sql {
-		t.Errorf("seed %d: owners get %q for %q", seed, got.Full, sql)
+		t.Errorf("seed %d: full text for owners = %q, want %q", seed, got.Full, sql)
 	}
 
 	// If servers disagree about where a literal ends, a token after it may be part of a password, so it may be
@@ -132,7 +132,7 @@ func checkScript(t *testing.T, seed uint64) {
 	for _, token := range want {
 		_, after, found := strings.Cut(rest, token)
 		if !found {
-			t.Errorf("seed %d: %q vanishes from\n%q\n%q", seed, token, sql, got.SQL)
+			t.Errorf("seed %d: token %q is missing from the masked text:\n sent %q\nshown %q", seed, token, sql, got.SQL)
 			return
 		}
 		rest = after
@@ -168,14 +168,14 @@ func FuzzMask(f *testing.F) {
 		sql += "/**/"
 		got := mask(d, sql)
 		if got.SQL != sql && (got.Full != sql || !got.Private) {
-			t.Fatalf("%q became %#v", sql, got)
+			t.Fatalf("Mask(%q) = %#v, want the full text kept as private", sql, got)
 		}
 
 		rest := sql
 		for _, c := range []byte(strings.ReplaceAll(got.SQL, "*", "")) {
 			at := strings.IndexByte(rest, c)
 			if at < 0 {
-				t.Fatalf("%q is not a part of %q", got.SQL, sql)
+				t.Fatalf("masked text %q contains bytes that are not in the input %q", got.SQL, sql)
 			}
 			rest = rest[at+1:]
 		}

@@ -126,7 +126,7 @@ func TestLiteralsAreMasked(t *testing.T) {
 			sent, shown := expand(marked)
 			got := mask(d, sent)
 			if got != (sqlmask.Text{SQL: shown, Full: sent, Private: true}) {
-				t.Errorf("%q\n got %#v\nwant %q", sent, got, shown)
+				t.Errorf("Mask(%q):\n got %#v\nwant SQL %q, with the full text kept as private", sent, got, shown)
 			}
 		}
 	}
@@ -167,7 +167,7 @@ func TestOrdinaryTextIsUnchanged(t *testing.T) {
 		for _, sql := range texts {
 			got := mask(d, sql)
 			if got != (sqlmask.Text{SQL: sql}) {
-				t.Errorf("%q became %#v", sql, got)
+				t.Errorf("Mask(%q) = %#v, want it unchanged", sql, got)
 			}
 		}
 	}
@@ -179,7 +179,7 @@ func TestOrdinaryTextAllocatesNothing(t *testing.T) {
 		var s sqlmask.Session
 		allocations := testing.AllocsPerRun(10, func() { s.Mask(sqlmask.MySQL, sql) })
 		if allocations > 0 {
-			t.Errorf("%.50q makes %v allocations", sql, allocations)
+			t.Errorf("Mask(%.50q) makes %v allocations, want 0", sql, allocations)
 		}
 	}
 }
@@ -230,7 +230,7 @@ func TestNoReadingHidesAStatement(t *testing.T) {
 		for _, sql := range texts {
 			got := mask(d, sql)
 			if !strings.Contains(got.SQL, "DROP TABLE orders") || got.SQL != sql && got.Full != sql {
-				t.Errorf("%q became %#v", sql, got)
+				t.Errorf("Mask(%q) = %#v, want DROP TABLE orders visible and the full text kept", sql, got)
 			}
 		}
 	}
@@ -243,7 +243,7 @@ func TestKeywordsStayInBrokenText(t *testing.T) {
 
 	got := mask(sqlmask.MySQL, sql)
 	if !strings.Contains(got.SQL, "DROP TABLE") || strings.Contains(got.SQL, "secret") || got.Full != sql {
-		t.Errorf("got %#v", got)
+		t.Errorf("Mask = %#v, want DROP TABLE visible, the password masked and the full text kept", got)
 	}
 }
 
@@ -257,7 +257,7 @@ func TestPlainPasswordIsNotKeptForOwners(t *testing.T) {
 	} {
 		got := mask(sqlmask.MySQL, sql)
 		if got != want {
-			t.Errorf("%q became %#v", sql, got)
+			t.Errorf("Mask(%q) = %#v, want %#v", sql, got, want)
 		}
 	}
 }
@@ -276,7 +276,7 @@ func TestLaterErrorsMayQuoteAVariable(t *testing.T) {
 	} {
 		got := s.Mask(sqlmask.MySQL, step.sql)
 		if got.Private != step.private {
-			t.Errorf("%q became %#v", step.sql, got)
+			t.Errorf("Mask(%q) = %#v, want Private = %v", step.sql, got, step.private)
 		}
 	}
 }
@@ -287,7 +287,8 @@ func TestLongTextDoesNotGrow(t *testing.T) {
 
 	got := mask(sqlmask.MySQL, sql)
 	if len(got.SQL) > len(sql) || !strings.HasSuffix(got.SQL, "SET PASSWORD = '*'") || got.Full != sql {
-		t.Errorf("%d bytes became %d, which end in %q", len(sql), len(got.SQL), got.SQL[len(got.SQL)-40:])
+		t.Errorf("masking %d bytes gave %d bytes that end in %q, want no growth and the password masked",
+			len(sql), len(got.SQL), got.SQL[len(got.SQL)-40:])
 	}
 }
 
@@ -303,7 +304,7 @@ func TestCostlyTextKeepsOnlyKeywords(t *testing.T) {
 	} {
 		got := mask(sqlmask.MySQL, sql)
 		if got.SQL != want || got.Full != sql || !got.Private {
-			t.Errorf("%.30q became %.60q, want %q", sql, got.SQL, want)
+			t.Errorf("Mask(%.30q) = %.60q, want %q", sql, got.SQL, want)
 		}
 	}
 }
@@ -316,7 +317,7 @@ func TestLargeOrdinaryTextIsUnchanged(t *testing.T) {
 	} {
 		sql := "INSERT INTO t VALUES " + strings.Repeat(row, 3000) + "(1)"
 		if mask(sqlmask.MySQL, sql).Masked() {
-			t.Errorf("rows like %s are masked", row)
+			t.Errorf("an INSERT with rows like %s is masked, want it unchanged", row)
 		}
 	}
 }

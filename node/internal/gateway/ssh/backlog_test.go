@@ -45,24 +45,24 @@ func TestStalledConnectionEndsAtTheUsersLimit(t *testing.T) {
 			go func() { _, _ = channels[0].Write(make([]byte, 4<<20)) }()
 			time.Sleep(time.Minute)
 			if others.MustWait(1 << 20) {
-				t.Errorf("%s: one window counts as more than 3 MiB", direction)
+				t.Errorf("%s: one stalled channel uses more than 3 MiB of the quota, want less", direction)
 			}
 
 			go func() { _, _ = channels[1].Write(make([]byte, 4<<20)) }()
 			time.Sleep(29 * time.Second)
 			others.Add(-64 << 10)
 			if others.MustWait(1 << 20) {
-				t.Errorf("%s: the gateway has read on beyond the limit", direction)
+				t.Errorf("%s: the gateway kept reading beyond the user's limit", direction)
 			}
 			others.Add(64 << 10)
 
 			if got := all(idle.Stderr()); !strings.Contains(got, "too much of your data") {
-				t.Errorf("%s: the user reads %q", direction, got)
+				t.Errorf("%s: the user's stderr = %q, want \"too much of your data\"", direction, got)
 			}
 			<-l.served
 			others.Add(3 << 20)
 			if !errors.Is(l.err, gate.ErrTooManyBytes) || others.MustWait(1<<20) {
-				t.Errorf("%s: it ends with %v, or its bytes still count", direction, l.err)
+				t.Errorf("%s: Serve returned %v, want ErrTooManyBytes and the connection's quota released", direction, l.err)
 			}
 		})
 	}
@@ -98,7 +98,7 @@ func TestOnlyDataThatWaitsIsCounted(t *testing.T) {
 			time.Sleep(10 * time.Millisecond)
 		}
 		if others.MustWait(1 << 20) {
-			t.Error("headers count")
+			t.Error("the headers of delivered packets still count against the quota")
 		}
 
 		others.Add(-4 << 20)
@@ -108,7 +108,7 @@ func TestOnlyDataThatWaitsIsCounted(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		others.Add(4 << 20)
 		if others.MustWait(1 << 20) {
-			t.Error("the data of a closed channel counts")
+			t.Error("the buffered data of a closed channel still counts against the quota")
 		}
 	})
 }
@@ -197,7 +197,8 @@ func TestAllThatWaitsInTheLibraryIsCounted(t *testing.T) { //nolint:paralleltest
 				time.Sleep(time.Minute)
 				// The margin allows for the fixed-size buffers of both ends and the gateway.
 				if took, got := heap()-before-atServer, counted(others); took > got+3<<19 {
-					t.Errorf("it takes %d KiB, and counts as %d", took>>10, got>>10)
+					t.Errorf("the heap grew by %d KiB but the quota counts %d KiB, want a difference of at most 1.5 MiB",
+						took>>10, got>>10)
 				}
 			})
 		})
@@ -227,7 +228,7 @@ func TestHeadersStopCountingBesideASlowOrEndedChannel(t *testing.T) {
 
 		time.Sleep(5 * time.Second)
 		if got := counted(others); got > 0 {
-			t.Errorf("%d KiB count", got>>10)
+			t.Errorf("%d KiB of the quota are still in use, want 0", got>>10)
 		}
 	})
 }
@@ -246,7 +247,7 @@ func TestLargePacketCountsAsConnections(t *testing.T) {
 		l.passes(user, server, "env", make([]byte, 32<<10))
 		go func() { _, _ = user.SendRequest("env", false, make([]byte, 64<<10)) }()
 		if got := all(user.Stderr()); !strings.Contains(got, "too many open connections") {
-			t.Errorf("the user reads %q", got)
+			t.Errorf("the user's stderr = %q, want \"too many open connections\"", got)
 		}
 	})
 }
@@ -302,7 +303,7 @@ func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
 
 				time.Sleep(time.Minute)
 				if got := counted(others); got < least {
-					t.Errorf("%d KiB count", got>>10)
+					t.Errorf("%d KiB of the quota are in use, want at least %d bytes", got>>10, least)
 				}
 			})
 		})

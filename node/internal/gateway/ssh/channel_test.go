@@ -35,7 +35,7 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 		_, _ = io.WriteString(user, "secret input")
 		must.Do(t, user.CloseWrite())
 		if got := all(server); got != "secret input" {
-			t.Errorf("the server reads %q", got)
+			t.Errorf("the server read %q, want \"secret input\"", got)
 		}
 
 		// The output exceeds the user's window, so the rest is still buffered in the gateway when the server
@@ -49,10 +49,10 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 		synctest.Wait()
 
 		if got, stderr := all(user), all(user.Stderr()); got != output || stderr != "e" {
-			t.Errorf("the user reads %d bytes and %q", len(got), stderr)
+			t.Errorf("the user read %d bytes of stdout and the stderr %q, want 3 MiB and \"e\"", len(got), stderr)
 		}
 		if r := <-user.requests; r == nil || r.Type != "exit-status" || r.Payload[3] != 3 {
-			t.Errorf("the user gets %v", r)
+			t.Errorf("the user received the request %v, want exit-status 3", r)
 		}
 
 		<-l.served
@@ -61,7 +61,7 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 			t.Errorf("%d bytes are recorded, want the first 64 KiB", len(got))
 		}
 		if got := l.recorded("end", "last"); len(got) != 1 {
-			t.Errorf("the recording has the ends %q", got)
+			t.Errorf("end events of the recording = %q, want one", got)
 		}
 	})
 }
@@ -94,7 +94,7 @@ func TestConnectionOutlastsUnreadOutput(t *testing.T) {
 			must.Do(t, errors.Join(server.Close(), l.server.Close()))
 			select {
 			case <-l.served:
-				t.Error("the connection has ended before the user closed the channel")
+				t.Error("the connection ended before the user closed the channel")
 			case <-time.After(time.Hour):
 			}
 
@@ -105,7 +105,7 @@ func TestConnectionOutlastsUnreadOutput(t *testing.T) {
 			<-hold
 			<-l.served
 			if got := all(user); got != "output" {
-				t.Errorf("the user reads %q", got)
+				t.Errorf("the user read %q, want \"output\"", got)
 			}
 		})
 	}
@@ -127,7 +127,7 @@ func TestExitStatusAfterEndOfOutput(t *testing.T) {
 		_, _ = server.SendRequest("exit-status", false, make([]byte, 4))
 		_ = server.Close()
 		if r := <-user.requests; r == nil {
-			t.Error("the user gets no exit status")
+			t.Error("the user received no exit status")
 		}
 	})
 }
@@ -171,11 +171,11 @@ func TestTerminalIsRecorded(t *testing.T) {
 		must.Do(t, server.Close())
 
 		if got, recorded := all(user), strings.Join(l.recorded("output", ""), ""); got != output || recorded != got {
-			t.Errorf("the user reads %d bytes, and %d are recorded", len(got), len(recorded))
+			t.Errorf("the user read %d bytes and %d are recorded, want the whole 100 KiB in both", len(got), len(recorded))
 		}
 		if got := fmt.Sprint(l.recorded("resize", "columns"), l.recorded("resize", "rows"),
 			l.recorded("shell", "channel")); got != "[132 100] [43 30] [1]" {
-			t.Errorf("the columns, rows and shells are %s", got)
+			t.Errorf("recorded columns, rows and shell channels = %s, want [132 100] [43 30] [1]", got)
 		}
 	})
 }
@@ -259,22 +259,22 @@ func TestNothingPassesBeforeItsRecord(t *testing.T) {
 
 					go s.do()
 					if synctest.Wait(); s.passed() {
-						t.Error("it has passed before its record is on disk")
+						t.Error("the step was forwarded before its audit record was on disk")
 					}
 
 					close(synced)
 					if synctest.Wait(); s.passed() != (result == nil) {
-						t.Errorf("it has passed: %t", result != nil)
+						t.Errorf("forwarded = %t, want it forwarded only if recording succeeded", result != nil)
 					}
 					if result == nil {
 						return
 					}
 
 					if <-l.served; !errors.Is(l.err, result) {
-						t.Errorf("the connection ends with %v", l.err)
+						t.Errorf("Serve returned %v, want %v", l.err, result)
 					}
 					if got := s.shown(); !strings.Contains(got, "refusal: "+result.Error()) {
-						t.Errorf("the user reads %q", got)
+						t.Errorf("the user read %q, want a refusal with the recording error", got)
 					}
 				})
 			})
@@ -293,7 +293,7 @@ func TestCommandIsRecordedWhole(t *testing.T) {
 			parts, numbers := l.recorded("command", "command"), l.recorded("command", "part")
 			for i, part := range parts {
 				if len(part) > 8<<10 || !utf8.ValidString(part) || numbers[i] != fmt.Sprintf("%d/%d", i+1, len(parts)) {
-					t.Errorf("part %s has %d bytes, or a record cannot hold them", numbers[i], len(part))
+					t.Errorf("part %s has %d bytes, want at most 8 KiB of valid UTF-8, numbered in order", numbers[i], len(part))
 				}
 			}
 
@@ -302,7 +302,7 @@ func TestCommandIsRecordedWhole(t *testing.T) {
 				got, _ = strconv.Unquote(got)
 			}
 			if got != command {
-				t.Errorf("%d bytes are recorded, want %d", len(got), len(command))
+				t.Errorf("%d bytes of the command are recorded, want %d", len(got), len(command))
 			}
 		})
 	}
@@ -312,13 +312,13 @@ func TestCommandIsRecordedWhole(t *testing.T) {
 		user, server := l.open("session", nil)
 		_, _ = user.SendRequest("exec", true, str(strings.Repeat("x", 128<<10+1)))
 		if got := all(user.Stderr()); !strings.Contains(got, "longer than 128 KiB") || <-server.requests != nil {
-			t.Errorf("the user reads %q, or the server has got the command", got)
+			t.Errorf("the user's stderr = %q, want \"longer than 128 KiB\" and the command not forwarded", got)
 		}
 
 		l.runs(false)
 		_, _ = l.userEnd.Write([]byte{0x7f, 0, 0, 0})
 		if <-l.served; l.err == nil || !strings.Contains(l.err.Error(), "max packet length") {
-			t.Errorf("an oversized packet ends the connection with %v", l.err)
+			t.Errorf("after an oversized packet Serve returned %v, want \"max packet length\"", l.err)
 		}
 	})
 }
@@ -331,7 +331,7 @@ func TestOtherRequestsAreRefused(t *testing.T) {
 			t.Helper()
 			_, _ = from.SendRequest(name, false, payload)
 			if synctest.Wait(); len(to.requests) > 0 {
-				t.Errorf("%s %q has passed", (<-to.requests).Type, payload)
+				t.Errorf("request %s with payload %q was forwarded, want it refused", (<-to.requests).Type, payload)
 			}
 		}
 
@@ -350,18 +350,18 @@ func TestOtherRequestsAreRefused(t *testing.T) {
 		must.Do(t, server.Close())
 		if got := all(user) + fmt.Sprint(l.recorded("subsystem", "subsystem"), l.recorded("output", "")); got !=
 			"a file[sftp] []" {
-			t.Errorf("read and recorded: %s", got)
+			t.Errorf("output read by the user, recorded subsystems and recorded output = %s, want a file[sftp] []", got)
 		}
 
 		go func() {
 			r := <-l.requests
 			if r.Type != "keepalive@openssh.com" || len(r.Payload) > 0 {
-				t.Errorf("the server gets %s %q", r.Type, r.Payload)
+				t.Errorf("the server received the request %s %q, want only an empty keepalive", r.Type, r.Payload)
 			}
 			_ = r.Reply(true, []byte{0, 0, 0, 80})
 		}()
 		if ok, _, err := l.user.SendRequest("unknown@example.com", true, str("text")); ok || err != nil {
-			t.Errorf("a request of the whole connection is granted: %t, %v", ok, err)
+			t.Errorf("unknown global request: granted = %t, error = %v; want it refused without an error", ok, err)
 		}
 	})
 }
@@ -369,7 +369,7 @@ func TestOtherRequestsAreRefused(t *testing.T) {
 func (l *link) refusesChannel(kind string, data []byte, why string) {
 	l.t.Helper()
 	if _, _, err := l.user.OpenChannel(kind, data); err == nil || !strings.Contains(err.Error(), why) {
-		l.t.Errorf("%s: %v, want %q", kind, err, why)
+		l.t.Errorf("opening a %s channel: got error %v, want one that contains %q", kind, err, why)
 	}
 }
 
@@ -398,11 +398,11 @@ func TestForwarding(t *testing.T) {
 		must.Do(t, user.Close())
 		synctest.Wait()
 		if got := all(server); greeting != "hello" || got != input {
-			t.Errorf("the user reads %q, and the server %d bytes", greeting, len(got))
+			t.Errorf("the user read %q and the server read %d bytes, want \"hello\" and 3 MiB", greeting, len(got))
 		}
 		if got := l.recorded("forward", "target"); !slices.Equal(got, []string{"db:1", "[::1]:5432"}) ||
 			l.recorded("output", "") != nil {
-			t.Errorf("the targets are %q, or data is recorded", got)
+			t.Errorf("recorded targets = %q, want db:1 and [::1]:5432, and no recorded data", got)
 		}
 	})
 }
@@ -442,16 +442,16 @@ func TestEndOfAccess(t *testing.T) {
 		l.end(revoked)
 		_ = l.server.Wait()
 		if time.Since(began) > 0 {
-			t.Errorf("the server's connection ends after %s", time.Since(began))
+			t.Errorf("the server's connection ended after %s, want immediately", time.Since(began))
 		}
 		if got := all(idle.Stderr()); got != "\r\nrefusal: revoked\r\n" {
-			t.Errorf("the user reads %q", got)
+			t.Errorf("the user's stderr = %q, want the reason for the revocation", got)
 		}
 		if <-l.served; !errors.Is(l.err, revoked) || time.Since(began) >= time.Second {
-			t.Errorf("the user's connection ends with %v after %s", l.err, time.Since(began))
+			t.Errorf("Serve returned %v after %s, want the revocation error within a second", l.err, time.Since(began))
 		}
 		if got := len(all(stuck)); got > 2<<20 {
-			t.Errorf("the user has got %d bytes, more than before the end", got)
+			t.Errorf("the user received %d bytes, want at most the 2 MiB sent before the revocation", got)
 		}
 	})
 }
@@ -479,7 +479,7 @@ func FuzzRequest(f *testing.F) {
 				got, _ = strconv.Unquote(got)
 			}
 			if r := <-server.requests; string(r.Payload) != string(str(got)) {
-				t.Errorf("the server gets %q, and %q is recorded", r.Payload, got)
+				t.Errorf("the server received %q but the audit log has %q, want the same text", r.Payload, got)
 			}
 		})
 	})

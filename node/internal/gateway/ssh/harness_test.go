@@ -234,7 +234,7 @@ func (l *link) passes(user, server end, name string, payload []byte) {
 		}
 	}()
 	if ok, err := user.SendRequest(name, true, payload); !ok {
-		l.t.Fatalf("%s does not reach the server: %v", name, err)
+		l.t.Fatalf("the %s request did not reach the server unchanged (error %v)", name, err)
 	}
 }
 

@@ -52,7 +52,7 @@ func TestIdleTimeout(t *testing.T) {
 					t.Fatal("the idle connection is still open")
 				}
 				if got := all(user.Stderr()); !strings.Contains(got, "15 minutes of inactivity") {
-					t.Errorf("the user reads %q", got)
+					t.Errorf("the user's stderr = %q, want \"15 minutes of inactivity\"", got)
 				}
 			})
 		})

@@ -33,13 +33,15 @@ func TestCertificate(t *testing.T) {
 			c := l.cert
 			if c.KeyId != "request=4f1c subject=okta/00u1 user=ana@example.com" ||
 				!slices.Equal(c.ValidPrincipals, []string{"deploy"}) {
-				t.Errorf("the certificate is %q, for %q", c.KeyId, c.ValidPrincipals)
+				t.Errorf("the certificate has key ID %q and principals %q, want the request and user in the ID, and only deploy",
+					c.KeyId, c.ValidPrincipals)
 			}
 			if now := uint64(time.Now().Unix()); c.ValidAfter != now-60 || c.ValidBefore != now+60 {
-				t.Errorf("at %d, it is valid from %d to %d", now, c.ValidAfter, c.ValidBefore)
+				t.Errorf("at time %d the certificate is valid from %d to %d, want one minute before and after",
+					now, c.ValidAfter, c.ValidBefore)
 			}
 			if got := strings.Join(slices.Sorted(maps.Keys(c.Extensions)), " "); got != want {
-				t.Errorf("it has %s, want %s", got, want)
+				t.Errorf("certificate extensions = %s, want %s", got, want)
 			}
 
 			time.Sleep(time.Hour) // neither the certificate's expiry nor a handshake deadline ends the connection
@@ -71,13 +73,13 @@ func TestRefusedUserReadsWhy(t *testing.T) {
 				l := newLink(t)
 				err := c.connect(l)
 				if err == nil || !strings.Contains(l.banner+err.Error(), c.user) {
-					t.Fatalf("the user reads %q and %v, want %q", l.banner, err, c.user)
+					t.Fatalf("the user got the banner %q and error %v, want %q", l.banner, err, c.user)
 				}
 				if <-l.served; l.err == nil || !strings.Contains(l.err.Error(), c.record) {
-					t.Errorf("the record says %v, want %q", l.err, c.record)
+					t.Errorf("Serve returned %v, want an error with %q for the audit log", l.err, c.record)
 				}
 				if l.cert != nil && name != "another CA" {
-					t.Error("the server was shown a certificate")
+					t.Error("the gateway presented a certificate to the server, want none for a refused login")
 				}
 			})
 		})
@@ -96,7 +98,7 @@ func TestHandshakeIsLimited(t *testing.T) {
 			go all(l.userEnd)
 			_, _ = io.WriteString(l.userEnd, sent)
 			if <-l.served; l.err == nil || !strings.Contains(l.err.Error(), want) || time.Since(began) > 30*time.Second {
-				t.Errorf("%.20q ends after %s with %v, want %q", sent, time.Since(began), l.err, want)
+				t.Errorf("handshake %.20q ended after %s with error %v, want %q within 30s", sent, time.Since(began), l.err, want)
 			}
 		})
 	}
@@ -150,7 +152,7 @@ func TestHostKeyOfTheServer(t *testing.T) {
 				l.stream.Upstream.HostKey, l.serverKeys = c.route, c.server
 				err := l.connect("deploy")
 				if (err == nil) != c.ok || !c.ok && (l.cert != nil || !strings.Contains(l.banner, "host key")) {
-					t.Errorf("the login ends with %v and %q, want success: %t", err, l.banner, c.ok)
+					t.Errorf("login returned error %v and banner %q, want success: %t", err, l.banner, c.ok)
 				}
 			})
 		})

@@ -56,14 +56,15 @@ func TestProbe(t *testing.T) {
 				f, failed := errors.AsType[*probe.Failure](err)
 				if c.cause == "" && err != nil || c.cause != "" && (!failed || !strings.Contains(f.Cause, c.cause) ||
 					f.Risk != c.risk || f.AllAccounts != (c.risk == probe.Harmless)) {
-					t.Errorf("got %#v", err)
+					t.Errorf("Probe returned %#v, want cause %q and risk %v", err, c.cause, c.risk)
 				}
 				if (cert != nil) != (c.shows == host) {
-					t.Fatalf("the server was shown %v", cert)
+					t.Fatalf("certificate presented to the server = %v, want one only if the host key matches", cert)
 				}
 				if cert != nil && (len(cert.Extensions) > 0 || cert.CriticalOptions["force-command"] != "false" ||
 					cert.ValidBefore > uint64(time.Now().Unix())+60 || cert.KeyId != "request=4f1c login check") {
-					t.Errorf("the certificate is %+v", cert)
+					t.Errorf("probe certificate = %+v, want no extensions, force-command false and at most a minute of validity",
+						cert)
 				}
 			})
 		})
@@ -82,7 +83,7 @@ func serveProbe(t *testing.T, conn net.Conn, hostKey, ca ssh.Signer) (cert *ssh.
 	cfg.AddHostKey(hostKey)
 	if _, opened, _, err := ssh.NewServerConn(conn, cfg); err == nil {
 		for asked := range opened {
-			t.Errorf("the probe opens a channel of type %s", asked.ChannelType())
+			t.Errorf("the probe opened a channel of type %s, want none", asked.ChannelType())
 		}
 	}
 	return cert

@@ -55,7 +55,7 @@ func TestInputIsRecordedOnRequestAndWithoutATerminal(t *testing.T) {
 			_, _ = io.WriteString(user, input)
 			must.Do(t, user.CloseWrite())
 			if got := all(server); got != input {
-				t.Errorf("%s: the server reads %d bytes", name, len(got))
+				t.Errorf("%s: the server read %d bytes, want the whole input", name, len(got))
 			}
 
 			want, cuts := "", []string(nil)
@@ -63,7 +63,8 @@ func TestInputIsRecordedOnRequestAndWithoutATerminal(t *testing.T) {
 				want, cuts = input[:64<<10], []string{"input"}
 			}
 			if got := strings.Join(l.recorded("input", ""), ""); got != want || !slices.Equal(l.recorded("cut", "of"), cuts) {
-				t.Errorf("%s: %d bytes are recorded, and the cuts are %q", name, len(got), l.recorded("cut", "of"))
+				t.Errorf("%s: %d bytes of input are recorded with the cuts %q, want the first 64 KiB and one cut if input is recorded, and otherwise nothing",
+					name, len(got), l.recorded("cut", "of"))
 			}
 		})
 	}
@@ -79,7 +80,8 @@ func TestKeystrokesAreNotRecordedIfTheServerGivesNoTerminal(t *testing.T) {
 		must.Do(t, (<-server.requests).Reply(false, nil))
 		l.passes(user, server, "shell", nil)
 		if got := sends(user, server, []byte("password"), 1); got != "password" || l.recorded("input", "") != nil {
-			t.Errorf("the server reads %q, and %q is recorded", got, l.recorded("input", ""))
+			t.Errorf("the server read %q and the recorded input is %q, want \"password\" and nothing recorded",
+				got, l.recorded("input", ""))
 		}
 	})
 }
@@ -108,7 +110,8 @@ func TestExitIsRecorded(t *testing.T) {
 		got := fmt.Sprintf("%q", [][]string{l.recorded("exit", "channel"), l.recorded("exit", "status"),
 			l.recorded("exit", "signal")})
 		if got != `[["1" "2"] ["3" ""] ["" "KILL"]]` {
-			t.Errorf("the channels, statuses and signals are %s", got)
+			t.Errorf("recorded channels, statuses and signals = %s, want status 3 on channel 1 and signal KILL on channel 2",
+				got)
 		}
 	})
 }
@@ -118,7 +121,7 @@ func TestExitIsRecorded(t *testing.T) {
 func (l *link) wasRefused(user end, why string) {
 	l.t.Helper()
 	if got := all(user.Stderr()); !strings.Contains(got, why) || !strings.HasPrefix(got, "iapmesh: ") {
-		l.t.Errorf("the user reads %q, want %q", got, why)
+		l.t.Errorf("the user's stderr = %q, want %q", got, why)
 	}
 	if got := l.recorded("refused", "reason"); len(got) == 0 || !strings.Contains(got[len(got)-1], why) {
 		l.t.Errorf("the recorded refusals are %q, want %q", got, why)
@@ -140,7 +143,7 @@ func TestRouteRefusesShellsWithoutATerminal(t *testing.T) {
 			_, _ = user.SendRequest("shell", true, nil)
 			l.wasRefused(user, "a shell without a terminal")
 			if r := <-server.requests; r != nil {
-				t.Errorf("the server gets %s", r.Type)
+				t.Errorf("the server received a %s request, want the shell not forwarded", r.Type)
 			}
 		}
 
@@ -159,7 +162,7 @@ func TestRouteRefusesSFTP(t *testing.T) {
 		_, _ = user.SendRequest("subsystem", true, str("sftp"))
 		l.wasRefused(user, "does not allow SFTP")
 		if r := <-server.requests; r != nil {
-			t.Errorf("the server gets %s", r.Type)
+			t.Errorf("the server received a %s request, want the subsystem not forwarded", r.Type)
 		}
 
 		for _, request := range []string{"exec", "subsystem"} {
@@ -167,7 +170,7 @@ func TestRouteRefusesSFTP(t *testing.T) {
 			_, _ = user.Write(hello())
 			l.wasRefused(user, "does not allow SFTP")
 			if got := all(server); got != "" {
-				t.Errorf("the server reads %q", got)
+				t.Errorf("the server read %q, want no SFTP data", got)
 			}
 		}
 
@@ -176,7 +179,7 @@ func TestRouteRefusesSFTP(t *testing.T) {
 		_, _ = io.WriteString(user, almost)
 		must.Do(t, user.CloseWrite())
 		if got := all(server); got != almost {
-			t.Errorf("of other input, the server reads %q", got)
+			t.Errorf("the server read %q, want input that only resembles SFTP to pass unchanged", got)
 		}
 	})
 }

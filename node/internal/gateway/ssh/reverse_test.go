@@ -55,7 +55,7 @@ func (l reverseLink) reachesUser(kind string, data []byte) bool {
 	_, _ = io.WriteString(ch, "hello")
 	must.Do(l.t, ch.CloseWrite())
 	if got := all(ch); got != "hello" {
-		l.t.Errorf("%s: the server reads %q", kind, got)
+		l.t.Errorf("%s channel: the server read %q, want \"hello\" echoed", kind, got)
 	}
 	return true
 }
@@ -86,7 +86,7 @@ func (l reverseLink) hasSaid(want string) {
 	recorded := strings.Join(l.recorded("refused", "reason"), "\n")
 	if want == "" && len(lines) > 0 ||
 		want != "" && (len(lines) != 1 || !strings.Contains(lines[0], want) || !strings.Contains(recorded, want)) {
-		l.t.Errorf("want %q once; the user has read %q, and the log has %q", want, lines, recorded)
+		l.t.Errorf("want the notice %q once; the user received %q and the audit log has %q", want, lines, recorded)
 	}
 }
 
@@ -117,7 +117,7 @@ func TestTheServerReachesTheUserOnlyIfRouteAndUserWantIt(t *testing.T) {
 			agent, port := asksAgent && allowed.ForwardAgent, asksPort && allowed.ForwardRemote
 			if asksPort {
 				if ok, reached := l.asks("tcpip-forward", address("localhost", 8080), true); ok != port || reached != port {
-					t.Errorf("%+v: -R is granted: %t; it has reached the server: %t", allowed, ok, reached)
+					t.Errorf("route %+v: -R granted = %t, reached the server = %t; want %v for both", allowed, ok, reached, port)
 				}
 			}
 			if asksPort && !port {
@@ -128,19 +128,22 @@ func TestTheServerReachesTheUserOnlyIfRouteAndUserWantIt(t *testing.T) {
 			got := [...]bool{len(server.requests) > 0, l.reachesUser(agentChannel, nil),
 				l.reachesUser(portChannel, from("127.0.0.1")), l.reachesUser("x11", nil), l.reachesUser("session", nil)}
 			if want := [...]bool{agent, agent, port, false, false}; got != want {
-				t.Errorf("%+v, -A %t, -R %t: request, agent, port, X11, session: %v", allowed, asksAgent, asksPort, got)
+				t.Errorf("route %+v, -A %t, -R %t: forwarded [agent request, agent, port, X11, session] = %v, want %v",
+					allowed, asksAgent, asksPort, got, want)
 			}
 
 			incoming := l.recorded("incoming", "to")
 			if slices.Contains(incoming, "agent") != agent || slices.Contains(incoming, "localhost:8080") != port ||
 				(l.recorded("agent", "") != nil) != agent || (l.recorded("listen", "address") != nil) != port {
-				t.Errorf("%+v, -A %t, -R %t: the events are %v", allowed, asksAgent, asksPort, l.events)
+				t.Errorf("route %+v, -A %t, -R %t: events = %v, want agent and port events only for what was forwarded",
+					allowed, asksAgent, asksPort, l.events)
 			}
 
 			_, permitsAgent := l.cert.Extensions["permit-agent-forwarding"]
 			_, permitsPorts := l.cert.Extensions["permit-port-forwarding"]
 			if permitsAgent != allowed.ForwardAgent || permitsPorts != (allowed.Forward || allowed.ForwardRemote) {
-				t.Errorf("%+v: the certificate has %v", allowed, l.cert.Extensions)
+				t.Errorf("route %+v: certificate extensions = %v, want them to match the route's forwarding settings",
+					allowed, l.cert.Extensions)
 			}
 			if !allowed.Forward {
 				l.refusesChannel("direct-tcpip", target("db", 5432), "does not allow forwarding")
@@ -158,7 +161,7 @@ func TestRemoteForwardingStaysOnLoopback(t *testing.T) {
 			l := connectedWith(t, resource.SSH{ForwardRemote: true})
 			for _, name := range []string{"tcpip-forward", "cancel-tcpip-forward"} {
 				if ok, reached := l.asks(name, address(host, 8080), true); ok != want || reached != want {
-					t.Errorf("%s %q is granted: %t; it has reached the server: %t", name, host, ok, reached)
+					t.Errorf("%s on %q: granted = %t, reached the server = %t; want %v for both", name, host, ok, reached, want)
 				}
 			}
 			if !want {
@@ -170,7 +173,7 @@ func TestRemoteForwardingStaysOnLoopback(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := connectedWith(t, resource.SSH{ForwardRemote: true})
 		if _, reached := l.asks("streamlocal-forward@openssh.com", str("/run/a.sock"), true); reached {
-			t.Error("a socket is forwarded")
+			t.Error("the request to forward a Unix socket reached the server, want it refused")
 		}
 		l.hasSaid("not for Unix sockets")
 
@@ -178,7 +181,7 @@ func TestRemoteForwardingStaysOnLoopback(t *testing.T) {
 		l.hasSaid("may be in use")
 
 		if l.reachesUser(portChannel, from("10.0.0.9")) || l.reachesUser(portChannel, str("short")) {
-			t.Error("another computer reaches the user")
+			t.Error("a forwarded connection from a remote or malformed origin reached the user, want it refused")
 		}
 		l.hasSaid("came from another computer")
 	})
@@ -208,7 +211,7 @@ func TestNothingIsForwardedToTheUserWithoutARecord(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			l := connectedWith(t, allowed)
 			if passes(l, func() { l.setDisk(func() error { return errors.New("the disk is full") }) }) {
-				t.Errorf("%s has passed", name)
+				t.Errorf("%s was forwarded although recording failed", name)
 			}
 		})
 	}

@@ -93,10 +93,10 @@ func TestFilesAreRecorded(t *testing.T) {
 				must.Do(t, l.connect("deploy"))
 				user, server := l.starts(false, request, text)
 				if got := sends(user, server, stream, piece); got != string(stream) {
-					t.Errorf("%s, pieces of %d: the server reads %q", text, piece, got)
+					t.Errorf("%s, pieces of %d bytes: the server read %q, want the stream unchanged", text, piece, got)
 				}
 				if diff := cmp.Diff(want, l.files()); diff != "" {
-					t.Errorf("%s, pieces of %d: %s", text, piece, diff)
+					t.Errorf("%s, pieces of %d bytes: file events (-want +got):\n%s", text, piece, diff)
 				}
 			})
 		}
@@ -111,10 +111,10 @@ func TestLongRequestsOfSFTP(t *testing.T) {
 		stream := slices.Concat(packet(200, str("posix-rename@openssh.com"), str(long), str(long)),
 			packet(13, str("padded"), make([]byte, 100<<10)), packet(13, str("next")))
 		if got := sends(user, server, stream, 5000); got != string(stream) {
-			t.Errorf("the server reads %d of %d bytes", len(got), len(stream))
+			t.Errorf("the server read %d bytes, want the %d bytes unchanged", len(got), len(stream))
 		}
 		if got := l.recorded("file", "path"); !slices.Equal(got, []string{long, "padded", "next"}) {
-			t.Errorf("the names are %.20q", got)
+			t.Errorf("recorded paths = %.20q, want the long name, padded and next", got)
 		}
 	})
 }
@@ -130,7 +130,7 @@ func TestSFTPEndsAtARequestWithoutARecord(t *testing.T) {
 			l := connected(t)
 			user, server := l.starts(false, "subsystem", "sftp")
 			if got := sends(user, server, request, len(request)); got != "" {
-				t.Errorf("the server reads %.30q", got)
+				t.Errorf("the server read %.30q, want nothing", got)
 			}
 			l.wasRefused(user, "A request of SFTP")
 			l.runs(false)
@@ -156,7 +156,7 @@ func FuzzSFTP(f *testing.F) {
 			}
 
 			if n := strings.Count(strings.Join(l.recorded("file", "action"), " "), "remove"); n != removals {
-				t.Errorf("%d of %d removals are recorded", n, removals)
+				t.Errorf("%d removals are recorded, want %d", n, removals)
 			}
 		})
 	})

@@ -37,12 +37,13 @@ func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
 
 					time.Sleep(time.Hour)
 					if len(answered) > 0 || len(atServer) != 1 {
-						t.Fatalf("%d answers without the server, which has got %d requests", len(answered), len(atServer))
+						t.Fatalf("the user got %d replies before the server answered, and the server got %d requests; want 0 and 1",
+							len(answered), len(atServer))
 					}
 
 					r := <-atServer
 					if r.Type != "keepalive@openssh.com" || len(r.Payload) > 0 {
-						t.Errorf("the server gets %s %q", r.Type, r.Payload)
+						t.Errorf("the server received %s %q, want keepalive@openssh.com without a payload", r.Type, r.Payload)
 					}
 					must.Do(t, r.Reply(false, nil))
 					must.Do(t, <-answered)
@@ -77,7 +78,7 @@ func TestOnlyOpenSSHMustUseGCM(t *testing.T) {
 			l.client.Ciphers = []string{ssh.CipherChaCha20Poly1305, ssh.CipherAES128CTR, ssh.CipherAES128GCM}
 			must.Do(t, l.connect("deploy"))
 			if got := l.user.Conn.(ssh.AlgorithmsConnMetadata).Algorithms().Read.Cipher; got != want {
-				t.Errorf("%s uses %s, want %s", version, got, want)
+				t.Errorf("cipher negotiated with %s = %s, want %s", version, got, want)
 			}
 		})
 	}

@@ -28,7 +28,7 @@ func TestOnlyTheStandardErrorOfATerminalGetsWarnings(t *testing.T) {
 			must.Do(t, server.Close())
 
 			if out, errs := all(user), all(user.Stderr()); out != "data" || errs != want {
-				t.Errorf("terminal %t: the output is %q, and standard error %q", terminal, out, errs)
+				t.Errorf("terminal %t: stdout = %q, stderr = %q; want \"data\" and %q", terminal, out, errs, want)
 			}
 		})
 	}

@@ -116,10 +116,10 @@ func TestTheSameUsersAreAllowed(t *testing.T) {
 		}
 
 		if strings.Join(got, " ") != want {
-			t.Errorf("%s\nallows %s, want %s", text, got, want)
+			t.Errorf("config:\n%s\nallowed users = %s, want %s", text, got, want)
 		}
 		if allows(c, identity.Identity{}, "GET /") || allows(c, identity.Identity{Subject: "service/job"}, "GET /") {
-			t.Errorf("%s\nallows a request without a user", text)
+			t.Errorf("config:\n%s\nallows an anonymous or service request, want both denied", text)
 		}
 	}
 }
@@ -161,7 +161,8 @@ func TestALostRestrictionLeavesNoRule(t *testing.T) {
 		p, notes := convert(t, root+text, option+"=eng")
 		if p.Details.Access != nil ||
 			!slices.ContainsFunc(notes, func(n oauth2proxy.Note) bool { return n.Option == option && n.Restricts }) {
-			t.Errorf("%s\nrule %v, notes %v; want none, because of %s", text, p.Details.Access, notes, option)
+			t.Errorf("config:\n%s\nallow rule = %v, notes = %v; want no rule and a restricting note about %s",
+				text, p.Details.Access, notes, option)
 		}
 	}
 }
@@ -187,7 +188,8 @@ func TestNoRuleIsTakenIfAnIngressMayHoldIt(t *testing.T) {
 			p, notes := convert(t, oidc+rule+text, option+"=true")
 			if p.Details.Access != nil ||
 				!slices.ContainsFunc(notes, func(n oauth2proxy.Note) bool { return n.Option == option && n.Restricts }) {
-				t.Errorf("%s%s\nrule %v, notes %v; want none, because of %s", rule, text, p.Details.Access, notes, option)
+				t.Errorf("config:\n%s%s\nallow rule = %v, notes = %v; want no rule and a restricting note about %s",
+					rule, text, p.Details.Access, notes, option)
 			}
 		}
 	}
@@ -195,7 +197,7 @@ func TestNoRuleIsTakenIfAnIngressMayHoldIt(t *testing.T) {
 	for _, text := range []string{root + "reverse_proxy = true\nset_xauthrequest = false",
 		`upstreams = ["unix:///run/app.sock", "file:///srv#/files/"]`} {
 		if p, notes := convert(t, oidc+anyone+text); p.Details.Access == nil {
-			t.Errorf("%s\nhas no rule: %v", text, notes)
+			t.Errorf("config:\n%s\nyields no allow rule, want one; notes: %v", text, notes)
 		}
 	}
 }
@@ -216,7 +218,7 @@ skip_auth_routes = ['get=^/health$', '^/static/.*', '!=^/admin', 'GET!=^/admin',
 		"GET /files/a": false, "GET /one/two": false,
 	} {
 		if got := allows(c, identity.Identity{}, request); got != want {
-			t.Errorf("%s: %t, want %t", request, got, want)
+			t.Errorf("anonymous %s: allowed = %t, want %t", request, got, want)
 		}
 	}
 }
@@ -246,7 +248,7 @@ https_address = "10.0.0.1:8443"`)
 		"scopes: [openid, email, profile, groups]", "groups_separator", "host: upstream", "timeout: 2m0s", "path: /api",
 		`"unix:/run/app.sock"`, `"https://10.0.0.6"`, "X-Forwarded-User: email", "auth.example.com:8443"} {
 		if !strings.Contains(mesh, want) {
-			t.Errorf("no %q in\n%s", want, mesh)
+			t.Errorf("mesh.yaml does not contain %q:\n%s", want, mesh)
 		}
 	}
 
@@ -256,15 +258,16 @@ https_address = "10.0.0.1:8443"`)
 	}
 	if got := strings.Join(named, " "); got !=
 		"cookie_secret htpasswd_file pass_user_headers redirect_url redis_password user_id_claim" {
-		t.Errorf("named: %s", got)
+		t.Errorf("options with notes = %s, want cookie_secret htpasswd_file pass_user_headers redirect_url redis_password user_id_claim",
+			got)
 	}
 	if p.ClientSecret != "the-secret" || p.KeyFile != "a.key" || strings.Contains(mesh, "the-secret") {
-		t.Errorf("the secret or the key is lost, or is shown:\n%s", mesh)
+		t.Errorf("want the client secret and TLS key file in the plan, and no secret in mesh.yaml or the notes:\n%s", mesh)
 	}
 
 	if p, _ := convert(t, anyone+"provider = 'github'\nlogin_url = 'https://git.example.com/login'"); p.Issuer !=
 		"https://git.example.com" {
-		t.Errorf("GitHub Enterprise Server has the issuer %q", p.Issuer)
+		t.Errorf("issuer for GitHub Enterprise Server = %q, want https://git.example.com", p.Issuer)
 	}
 }
 
@@ -272,7 +275,7 @@ func TestAnAddressThatOnlyUserInfoCallsUnverifiedIsNoticed(t *testing.T) {
 	t.Parallel()
 	p, _ := convert(t, anyone+oidc+root)
 	if !compile(t, p).Providers[p.ProviderName()].OIDC.AlwaysAskUserInfo {
-		t.Error("the mesh would not ask the userinfo endpoint")
+		t.Error("AlwaysAskUserInfo = false, want true so that an email that only the userinfo endpoint marks as unverified is noticed")
 	}
 }
 
@@ -295,7 +298,7 @@ func TestWhatDiffersByDefaultIsNamed(t *testing.T) {
 		}
 
 		if got := strings.Join(named, " "); got != want {
-			t.Errorf("%s\nnames %q, want %q", text, got, want)
+			t.Errorf("config:\n%s\noptions with notes = %q, want %q", text, got, want)
 		}
 	}
 }
@@ -314,7 +317,7 @@ func TestPathsThatAVariableOverridesNeedASignIn(t *testing.T) {
 		"OAUTH2_PROXY_SKIP_AUTH_ROUTES=^/health$")
 	p.Allow = "example.com"
 	if allows(compile(t, p), identity.Identity{}, "GET /api/users") {
-		t.Error("a path of the file needs no sign-in")
+		t.Error("anonymous GET /api/users is allowed, want sign-in required because the environment overrides skip_auth_routes")
 	}
 }
 
@@ -333,7 +336,7 @@ func TestBadFiles(t *testing.T) {
 	} {
 		_, err := oauth2proxy.Convert([]byte(text), nil, &setup.Plan{})
 		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "the-secret") {
-			t.Errorf("%.60q: %v, want %q", text, err, want)
+			t.Errorf("Convert(%.60q): got error %v, want one that contains %q and no secret", text, err, want)
 		}
 	}
 }
@@ -358,7 +361,8 @@ func FuzzSkipAuth(f *testing.F) {
 		c, _, err := p.Compile()
 		parsed, err2 := target.Parse(path)
 		if cmp.Or(err, err2) == nil && allows(c, identity.Identity{}, "GET "+path) && !re.MatchString(parsed.Clean) {
-			t.Errorf("%q allows %q", pattern, path)
+			t.Errorf("skip_auth_regex %q: the converted config allows anonymous access to %q, which the pattern does not match",
+				pattern, path)
 		}
 	})
 }

@@ -25,7 +25,7 @@ func TestImportedUsernameAndGroups(t *testing.T) {
 			t.Errorf("%s: username = %q, %q; want %q", name, got, why, tc.want)
 		}
 		if !route.Assertion.BareGroups {
-			t.Errorf("%s: bare_groups is not set", name)
+			t.Errorf("%s: bare_groups = false, want true", name)
 		}
 	}
 }
