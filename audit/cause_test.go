@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestCauseFallsBackOnTheReason(t *testing.T) {
+func TestCauseFallsBackToParsingReason(t *testing.T) {
 	t.Parallel()
 	for want, r := range map[string]audit.Record{
 		"":               {Decision: audit.Allow, Status: 401, Reason: "allowed by wiki#0"},

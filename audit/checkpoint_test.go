@@ -14,33 +14,33 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func key(n byte) ed25519.PrivateKey {
+func testKey(n byte) ed25519.PrivateKey {
 	return ed25519.NewKeyFromSeed(bytes.Repeat([]byte{n}, ed25519.SeedSize))
 }
 
-func public(n byte) ed25519.PublicKey { return key(n).Public().(ed25519.PublicKey) }
+func testPublicKey(n byte) ed25519.PublicKey { return testKey(n).Public().(ed25519.PublicKey) }
 
-func checkpoint(t testing.TB, c audit.Checkpoint, by byte) []byte {
+func signCheckpoint(t testing.TB, c audit.Checkpoint, keySeed byte) []byte {
 	t.Helper()
-	signed, err := c.Sign(audit.SignWith(key(by)))
+	signed, err := c.Sign(audit.SignWith(testKey(keySeed)))
 	if err != nil {
 		t.Fatal(err)
 	}
 	return signed
 }
 
-func TestACheckpointIsAStandardNote(t *testing.T) {
+func TestCheckpointIsStandardSignedNote(t *testing.T) {
 	t.Parallel()
-	c := audit.Checkpoint{Mesh: "m", Node: "n1", Run: 0xabc, Size: 3, Root: audit.Hash{1}, Time: at(9)}
-	signed := checkpoint(t, c, 1)
-	got, err := audit.OpenCheckpoint(signed, "n1", public(1))
+	c := audit.Checkpoint{Mesh: "m", Node: "n1", Run: 0xabc, Size: 3, Root: audit.Hash{1}, Time: testTime(9)}
+	signed := signCheckpoint(t, c, 1)
+	got, err := audit.OpenCheckpoint(signed, "n1", testPublicKey(1))
 	if err != nil || got != c {
 		t.Fatalf("OpenCheckpoint = %+v, %v; want %+v and no error", got, err, c)
 	}
 
 	// Third-party tools can verify the checkpoint, because it uses the C2SP signed note format and verifier
 	// key.
-	vkey, err := note.NewEd25519VerifierKey("iapmesh/audit/v1/m/n1/0000000000000abc", public(1))
+	vkey, err := note.NewEd25519VerifierKey("iapmesh/audit/v1/m/n1/0000000000000abc", testPublicKey(1))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -53,10 +53,10 @@ func TestACheckpointIsAStandardNote(t *testing.T) {
 	}
 }
 
-func TestOpenCheckpointRefuses(t *testing.T) {
+func TestOpenCheckpointRejectsInvalidNotes(t *testing.T) {
 	t.Parallel()
-	good := audit.Checkpoint{Mesh: "m", Node: "n1", Run: 1, Size: 3, Time: at(9)}
-	signed := string(checkpoint(t, good, 1))
+	good := audit.Checkpoint{Mesh: "m", Node: "n1", Run: 1, Size: 3, Time: testTime(9)}
+	signed := string(signCheckpoint(t, good, 1))
 
 	for name, tc := range map[string]struct {
 		note string
@@ -76,7 +76,7 @@ func TestOpenCheckpointRefuses(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			if _, err := audit.OpenCheckpoint([]byte(tc.note), tc.node, public(tc.key)); !fault.Is(err, tc.kind) {
+			if _, err := audit.OpenCheckpoint([]byte(tc.note), tc.node, testPublicKey(tc.key)); !fault.Is(err, tc.kind) {
 				t.Errorf("OpenCheckpoint: got error %v, want kind %v", err, tc.kind)
 			}
 		})
@@ -85,36 +85,36 @@ func TestOpenCheckpointRefuses(t *testing.T) {
 	for _, name := range []string{"", "a b", "a/b", "a+b", "a\nb", strings.Repeat("x", 254)} {
 		c := good
 		c.Node = name
-		if _, err := c.Sign(audit.SignWith(key(1))); !fault.Is(err, fault.Invalid) {
+		if _, err := c.Sign(audit.SignWith(testKey(1))); !fault.Is(err, fault.Invalid) {
 			t.Errorf("Sign with the invalid node name %q: got error %v, want Invalid", name, err)
 		}
 	}
 }
 
-func TestACountersignatureKeepsTheNodes(t *testing.T) {
+func TestCountersignPreservesNodeSignature(t *testing.T) {
 	t.Parallel()
-	c := audit.Checkpoint{Mesh: "m", Node: "n1", Run: 1, Size: 3, Time: at(9)}
-	signed, err := audit.Countersign(checkpoint(t, c, 1), "agg", audit.SignWith(key(3)), at(10))
+	c := audit.Checkpoint{Mesh: "m", Node: "n1", Run: 1, Size: 3, Time: testTime(9)}
+	signed, err := audit.Countersign(signCheckpoint(t, c, 1), "agg", audit.SignWith(testKey(3)), testTime(10))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if _, err := audit.OpenCheckpoint(signed, "n1", public(1)); err != nil {
+	if _, err := audit.OpenCheckpoint(signed, "n1", testPublicKey(1)); err != nil {
 		t.Errorf("node signature does not verify after countersigning: %v", err)
 	}
-	when, err := audit.VerifyCountersignature(signed, "agg", public(3))
+	when, err := audit.VerifyCountersignature(signed, "agg", testPublicKey(3))
 	if err != nil || when.Unix() != 10 {
 		t.Errorf("VerifyCountersignature = %v, %v; want Unix time 10 and no error", when, err)
 	}
 
-	if _, err := audit.VerifyCountersignature(signed, "agg", public(1)); !fault.Is(err, fault.Denied) {
+	if _, err := audit.VerifyCountersignature(signed, "agg", testPublicKey(1)); !fault.Is(err, fault.Denied) {
 		t.Errorf("VerifyCountersignature with the wrong key: got error %v, want Denied", err)
 	}
-	if _, err := audit.VerifyCountersignature(signed, "agg2", public(3)); !fault.Is(err, fault.Denied) {
+	if _, err := audit.VerifyCountersignature(signed, "agg2", testPublicKey(3)); !fault.Is(err, fault.Denied) {
 		t.Errorf("VerifyCountersignature with the wrong aggregator name: got error %v, want Denied", err)
 	}
 
-	later, err := audit.Countersign(signed, "agg", audit.SignWith(key(3)), at(11))
+	later, err := audit.Countersign(signed, "agg", audit.SignWith(testKey(3)), testTime(11))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -124,7 +124,7 @@ func TestACountersignatureKeepsTheNodes(t *testing.T) {
 }
 
 // referenceRoot computes the Merkle tree root exactly as RFC 6962 defines it.
-func naive(leaves [][]byte) [32]byte {
+func referenceRoot(leaves [][]byte) [32]byte {
 	switch n := len(leaves); n {
 	case 0:
 		return sha256.Sum256(nil)
@@ -135,18 +135,18 @@ func naive(leaves [][]byte) [32]byte {
 		for k*2 < n {
 			k *= 2
 		}
-		l, r := naive(leaves[:k]), naive(leaves[k:])
+		l, r := referenceRoot(leaves[:k]), referenceRoot(leaves[k:])
 		return sha256.Sum256(append(append([]byte{1}, l[:]...), r[:]...))
 	}
 }
 
-func TestTheTreeIsThatOfRFC6962AndGoesOnFromItsEdge(t *testing.T) {
+func TestTreeMatchesRFC6962AndResumesFromEdge(t *testing.T) {
 	t.Parallel()
 	tree := audit.NewTree()
 	var leaves [][]byte
 
 	for i := range 70 {
-		if tree.Root() != naive(leaves) {
+		if tree.Root() != referenceRoot(leaves) {
 			t.Fatalf("root of the tree with %d leaves differs from the RFC 6962 reference", i)
 		}
 		restored, err := audit.EdgeOf(7, tree).Tree()
@@ -168,8 +168,8 @@ func TestTheTreeIsThatOfRFC6962AndGoesOnFromItsEdge(t *testing.T) {
 }
 
 func FuzzOpenCheckpoint(f *testing.F) {
-	c := audit.Checkpoint{Mesh: "m", Node: "n1", Run: 1, Size: 3, Time: at(9)}
-	signed, err := c.Sign(audit.SignWith(key(1)))
+	c := audit.Checkpoint{Mesh: "m", Node: "n1", Run: 1, Size: 3, Time: testTime(9)}
+	signed, err := c.Sign(audit.SignWith(testKey(1)))
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -177,11 +177,11 @@ func FuzzOpenCheckpoint(f *testing.F) {
 	f.Add([]byte("iapmesh/audit/v1/m/n1/0000000000000001\n3\n\ntime\n\n"))
 
 	f.Fuzz(func(t *testing.T, b []byte) {
-		got, err := audit.OpenCheckpoint(b, "n1", public(1))
+		got, err := audit.OpenCheckpoint(b, "n1", testPublicKey(1))
 		if err == nil && got != c {
 			t.Errorf("OpenCheckpoint accepted %q as %+v, a checkpoint that was never signed", b, got)
 		}
-		_, _ = audit.VerifyCountersignature(b, "agg", public(3))
-		_, _ = audit.Countersign(b, "agg", audit.SignWith(key(3)), at(1))
+		_, _ = audit.VerifyCountersignature(b, "agg", testPublicKey(3))
+		_, _ = audit.Countersign(b, "agg", audit.SignWith(testKey(3)), testTime(1))
 	})
 }

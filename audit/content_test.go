@@ -9,16 +9,16 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func withContent(data string) *audit.Record {
+func recordWithContent(data string) *audit.Record {
 	r := &audit.Record{Kind: audit.KindOutcome, Detail: map[string]string{audit.DetailEvent: audit.EventOutput}}
 	r.SetContent([]byte(data))
 	return r
 }
 
-func TestContentIsBesideTheLeaf(t *testing.T) {
+func TestContentIsExcludedFromLeafHash(t *testing.T) {
 	t.Parallel()
 	const data = "root\x00\xff\"\xe2\x82"
-	r := withContent(data)
+	r := recordWithContent(data)
 	stored, public := r.AppendWithContent(nil), r.AppendJSON(nil)
 	if !json.Valid(stored) || !bytes.Equal(audit.WithoutContent(stored), public) ||
 		audit.LeafHash(stored) != audit.LeafHash(public) {
@@ -39,7 +39,7 @@ func TestContentIsBesideTheLeaf(t *testing.T) {
 		t.Errorf("Decode = %+v, %v; want the record with its original content", got, err)
 	}
 
-	if withContent(data).ContentHash == r.ContentHash {
+	if recordWithContent(data).ContentHash == r.ContentHash {
 		t.Error("two records with the same content have the same hash, want salted hashes so that a reader cannot test a guess")
 	}
 
@@ -53,8 +53,8 @@ func TestContentIsBesideTheLeaf(t *testing.T) {
 // FuzzWithoutContent checks that any stored record, once stripped of its content as Fetch sends it, has the
 // same leaf hash under plain RFC 6962, which is how release 0.2 computes it.
 func FuzzWithoutContent(f *testing.F) {
-	f.Add(withContent("a").AppendWithContent(nil))
-	f.Add(withContent("").AppendWithContent(nil))
+	f.Add(recordWithContent("a").AppendWithContent(nil))
+	f.Add(recordWithContent("").AppendWithContent(nil))
 	f.Add([]byte(`{"a":"b","content":"c"}`))
 	f.Add([]byte(`"}`))
 	f.Fuzz(func(t *testing.T, body []byte) {

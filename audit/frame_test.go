@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func frames() []audit.Frame {
+func sampleFrames() []audit.Frame {
 	tree := audit.NewTree()
 	tree.Append(audit.Hash{1})
 	return []audit.Frame{
@@ -19,24 +19,24 @@ func frames() []audit.Frame {
 		{Run: 5, Seq: 0, Body: []byte("one")},
 		{Kind: audit.CheckpointFrame, Run: 5, Seq: 1, Body: []byte("note")},
 		audit.EdgeOf(5, tree),
-		audit.DeletedEdge(5, tree, at(1)),
+		audit.DeletedEdge(5, tree, testTime(1)),
 		{Run: 5, Seq: 1, Body: bytes.Repeat([]byte{7}, audit.MaxBody)},
 	}
 }
 
-func stream(frames []audit.Frame) (b []byte) {
+func encodeFrames(frames []audit.Frame) (b []byte) {
 	for _, f := range frames {
 		b = audit.AppendFrame(b, f)
 	}
 	return b
 }
 
-func TestFramesAreReadBack(t *testing.T) {
+func TestFrameReaderRoundTrip(t *testing.T) {
 	t.Parallel()
-	data := append(stream(frames()), make([]byte, 100)...)
+	data := append(encodeFrames(sampleFrames()), make([]byte, 100)...)
 	r := audit.NewFrameReader(iotest.OneByteReader(bytes.NewReader(data)))
 
-	for i, want := range frames() {
+	for i, want := range sampleFrames() {
 		got, err := r.Next()
 		if err != nil || got.Kind != want.Kind || got.Run != want.Run || got.Seq != want.Seq ||
 			!bytes.Equal(got.Body, want.Body) {
@@ -52,7 +52,7 @@ func TestFramesAreReadBack(t *testing.T) {
 	}
 }
 
-func TestEachFlippedBitIsNoticed(t *testing.T) {
+func TestDecodeFrameDetectsBitFlipsAndTruncation(t *testing.T) {
 	t.Parallel()
 	data := audit.AppendFrame(nil, audit.Frame{Run: 5, Seq: 9, Body: []byte("a body")})
 
@@ -73,9 +73,9 @@ func TestEachFlippedBitIsNoticed(t *testing.T) {
 
 func TestResyncFindsTheNextFrame(t *testing.T) {
 	t.Parallel()
-	all := frames()
-	head := stream(all[:2])
-	data := append(bytes.Clone(head), stream(all[2:])...)
+	all := sampleFrames()
+	head := encodeFrames(all[:2])
+	data := append(bytes.Clone(head), encodeFrames(all[2:])...)
 	data[len(head)+25] ^= 1 // corrupts the checkpoint frame
 
 	r := audit.NewFrameReader(bytes.NewReader(data))
@@ -101,25 +101,25 @@ func TestResyncFindsTheNextFrame(t *testing.T) {
 }
 
 func FuzzFrames(f *testing.F) {
-	f.Add(stream(frames()[:4]))
+	f.Add(encodeFrames(sampleFrames()[:4]))
 	f.Add([]byte{0, 0, 0, 0})
 	f.Add([]byte{0xff, 0xff, 0xff, 0xff, 0})
 
 	f.Fuzz(func(t *testing.T, data []byte) {
 		r := audit.NewFrameReader(bytes.NewReader(data))
-		var again []byte
+		var reencoded []byte
 		for {
 			fr, err := r.Next()
 			if err != nil {
 				break
 			}
-			again = audit.AppendFrame(again, fr)
+			reencoded = audit.AppendFrame(reencoded, fr)
 			if tree, err := fr.Tree(); err == nil {
 				tree.Root()
 			}
 		}
 
-		if !bytes.HasPrefix(data, again) {
+		if !bytes.HasPrefix(data, reencoded) {
 			t.Error("re-encoded frames are not a prefix of the input")
 		}
 		_, _ = r.Resync(5)

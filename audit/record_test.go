@@ -17,34 +17,34 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func at(sec int64) time.Time { return time.Unix(sec, 123456789).UTC() }
+func testTime(sec int64) time.Time { return time.Unix(sec, 123456789).UTC() }
 
 // fullRecord returns a record with every field set.
-func full() audit.Record {
+func fullRecord() audit.Record {
 	return audit.Record{
-		Kind: audit.KindDecision, Time: at(1_800_000_000), RequestID: "r-1", TraceID: "t-1", Route: "billing",
+		Kind: audit.KindDecision, Time: testTime(1_800_000_000), RequestID: "r-1", TraceID: "t-1", Route: "billing",
 		Method: "GET", Host: "billing.example.com",
 		Path: "/a b\"\\\n\x01ü\u2028", SourceIP: "203.0.113.7", Destination: "http://10.0.0.5:8080",
 		Actor: audit.Actor{Subject: "okta/1", Email: "ana@example.com", SessionID: "s", ProvisioningKey: "k1",
 			MintingProvisioningKey: "k2",
-			MintingNode:            "n2", SigningKID: "n2.1", Groups: []string{"okta/a", "…+2"}, SignedInAt: at(3),
-			CheckedAt: at(4)},
+			MintingNode:            "n2", SigningKID: "n2.1", Groups: []string{"okta/a", "…+2"}, SignedInAt: testTime(3),
+			CheckedAt: testTime(4)},
 		Decision: audit.Deny, Reason: "no", Policies: []string{"a", "b"}, Manifest: "9f86",
 		Revision: audit.Revision{Epoch: 1, Index: 42}, ViewAgeMS: 17,
 		Node: "n1", Region: "eu-west", Status: 403, BytesIn: 1, BytesOut: 2, DurationMS: 1.25, UpstreamReceipt: "x",
 		DecisionID: audit.ID{Node: "n1", Run: "0000000000000001", Seq: 7},
-		Gap:        &audit.Span{Count: 3, Reason: "full", From: at(1), To: at(2), Route: "billing"},
-		Refusals:   &audit.Span{Count: 4, Reason: "no session", From: at(3), To: at(4)},
+		Gap:        &audit.Span{Count: 3, Reason: "full", From: testTime(1), To: testTime(2), Route: "billing"},
+		Refusals:   &audit.Span{Count: 4, Reason: "no session", From: testTime(3), To: testTime(4)},
 		Detail:     map[string]string{"b": "2", "a": "1"},
 	}
 }
 
-func TestARecordIsReadBackAsItWas(t *testing.T) {
+func TestRecordJSONRoundTrip(t *testing.T) {
 	t.Parallel()
 	for name, r := range map[string]audit.Record{
-		"full":            full(),
-		"least":           {Kind: audit.KindAdmin, Time: at(5)},
-		"a part of actor": {Kind: audit.KindSignIn, Time: at(5), Actor: audit.Actor{SigningKID: "k"}},
+		"full":            fullRecord(),
+		"least":           {Kind: audit.KindAdmin, Time: testTime(5)},
+		"a part of actor": {Kind: audit.KindSignIn, Time: testTime(5), Actor: audit.Actor{SigningKID: "k"}},
 		"zero":            {},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -58,27 +58,27 @@ func TestARecordIsReadBackAsItWas(t *testing.T) {
 				t.Errorf("decoded record differs (-want +got):\n%s", diff)
 			}
 
-			var theirs map[string]any
-			if err := json.Unmarshal(body, &theirs); err != nil {
+			var fromAppendJSON map[string]any
+			if err := json.Unmarshal(body, &fromAppendJSON); err != nil {
 				t.Errorf("AppendJSON produced invalid JSON: %v", err)
 			}
 			standard, err := json.Marshal(r)
 			if err != nil {
 				t.Fatal(err)
 			}
-			var ours map[string]any
-			if err := json.Unmarshal(standard, &ours); err != nil {
+			var fromMarshal map[string]any
+			if err := json.Unmarshal(standard, &fromMarshal); err != nil {
 				t.Fatal(err)
 			}
 
-			if diff := cmp.Diff(ours, theirs); diff != "" {
+			if diff := cmp.Diff(fromMarshal, fromAppendJSON); diff != "" {
 				t.Errorf("fields differ (-json.Marshal +AppendJSON):\n%s", diff)
 			}
 		})
 	}
 }
 
-func TestWhatJSONCannotSayBecomesZero(t *testing.T) {
+func TestAppendJSONReplacesUnrepresentableValues(t *testing.T) {
 	t.Parallel()
 	r := audit.Record{Kind: "x\xff", DurationMS: math.NaN(), Time: time.Date(12000, 1, 1, 0, 0, 0, 0, time.UTC)}
 	got, err := audit.Decode(r.AppendJSON(nil))
@@ -117,17 +117,17 @@ func TestEachByteIsEscapedAtEachPosition(t *testing.T) {
 }
 
 func TestEncodingAllocatesNothing(t *testing.T) {
-	r, buf := full(), make([]byte, 0, 4096)
+	r, buf := fullRecord(), make([]byte, 0, 4096)
 	r.Detail = map[string]string{"a": "1", "b": "2", "c": "3"}
 	if n := testing.AllocsPerRun(10, func() { r.AppendJSON(buf) }); n != 0 {
 		t.Errorf("a record with details takes %v allocations, want none", n)
 	}
 }
 
-func TestClipMakesTheWorstRecordFit(t *testing.T) {
+func TestClipFitsWorstCaseRecordIntoMaxBody(t *testing.T) {
 	t.Parallel()
 	worst := strings.Repeat("\x01", 5_000)
-	r := full()
+	r := fullRecord()
 	r.Kind, r.RequestID, r.TraceID, r.Route, r.Method, r.Host, r.Path = audit.Kind(worst), worst, worst,
 		worst, worst, worst, worst
 	r.SourceIP, r.Destination, r.Decision, r.Reason, r.Manifest, r.Node, r.Region = worst, worst, worst,
@@ -155,7 +155,7 @@ func TestClipMakesTheWorstRecordFit(t *testing.T) {
 	}
 }
 
-func TestDecodeIsBounded(t *testing.T) {
+func TestDecodeRejectsOversizedAndMalformedInput(t *testing.T) {
 	t.Parallel()
 	if _, err := audit.Decode(make([]byte, audit.MaxBody+1)); !fault.Is(err, fault.Invalid) {
 		t.Errorf("Decode of an oversized record: got error %v, want Invalid", err)
@@ -165,7 +165,7 @@ func TestDecodeIsBounded(t *testing.T) {
 	}
 }
 
-func TestIDsAreReadBack(t *testing.T) {
+func TestParseID(t *testing.T) {
 	t.Parallel()
 	id := audit.ID{Node: "n1", Run: "r", Seq: 1 << 60}
 	if got, err := audit.ParseID(id.String()); got != id || err != nil {
@@ -184,7 +184,7 @@ func FuzzRecordEncoding(f *testing.F) {
 	f.Add("\xff", "\u2028", "é", "\n", int64(-1), math.Inf(1), uint64(0))
 
 	f.Fuzz(func(t *testing.T, route, path, email, detail string, n int64, d float64, count uint64) {
-		r := audit.Record{Kind: audit.KindOutcome, Time: at(n & 0xffffffff), Route: route, Path: path,
+		r := audit.Record{Kind: audit.KindOutcome, Time: testTime(n & 0xffffffff), Route: route, Path: path,
 			Actor:     audit.Actor{Email: email},
 			ViewAgeMS: n, DurationMS: d, Policies: []string{detail}, Detail: map[string]string{detail: path},
 			Gap: &audit.Span{Count: count, Reason: detail}}
@@ -213,7 +213,7 @@ func FuzzRecordEncoding(f *testing.F) {
 }
 
 func FuzzDecodeRecord(f *testing.F) {
-	r := full()
+	r := fullRecord()
 	f.Add(r.AppendJSON(nil))
 	f.Add([]byte(`{"revision":"1","time":"x"}`))
 	f.Add([]byte(`{"decision_id":"a/b","detail":{"a":1}}`))
@@ -260,7 +260,7 @@ func FuzzDecodeRecord(f *testing.F) {
 }
 
 func BenchmarkRecordEncode(b *testing.B) {
-	r := full()
+	r := fullRecord()
 	r.Gap, r.Refusals, r.Detail = nil, nil, nil
 	buf := make([]byte, 0, 2048)
 	b.ReportAllocs()

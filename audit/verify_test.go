@@ -20,39 +20,39 @@ func auditLog(t testing.TB, r audit.Run, n int, first map[string]string) []audit
 	out := []audit.Frame{audit.EdgeOf(r, tree)}
 
 	for i := range n {
-		rec := audit.Record{Kind: audit.KindDecision, Time: at(int64(i)), Path: fmt.Sprint(i)}
+		rec := audit.Record{Kind: audit.KindDecision, Time: testTime(int64(i)), Path: fmt.Sprint(i)}
 		if i == 0 && first != nil {
-			rec = audit.Record{Kind: audit.KindRun, Time: at(0), Detail: first}
+			rec = audit.Record{Kind: audit.KindRun, Time: testTime(0), Detail: first}
 		}
 		if i == 15 {
-			rec = audit.Record{Kind: audit.KindGap, Time: at(15), Gap: &audit.Span{Count: 4}}
+			rec = audit.Record{Kind: audit.KindGap, Time: testTime(15), Gap: &audit.Span{Count: 4}}
 		}
 		body := rec.AppendJSON(nil)
 		tree.Append(audit.LeafHash(body))
 		out = append(out, audit.Frame{Run: r, Seq: uint64(i), Body: body})
 		if i%10 == 9 {
-			out = append(out, noteOf(t, r, tree, 1), audit.EdgeOf(r, tree))
+			out = append(out, checkpointFrame(t, r, tree, 1), audit.EdgeOf(r, tree))
 		}
 	}
 
 	return out
 }
 
-func noteOf(t testing.TB, r audit.Run, tree *audit.Tree, by byte) audit.Frame {
+func checkpointFrame(t testing.TB, r audit.Run, tree *audit.Tree, keySeed byte) audit.Frame {
 	c := audit.Checkpoint{Mesh: "m", Node: "n1", Run: r, Size: tree.Size(), Root: tree.Root(),
-		Time: at(int64(tree.Size()))}
-	return audit.Frame{Kind: audit.CheckpointFrame, Run: r, Seq: c.Size, Body: checkpoint(t, c, by)}
+		Time: testTime(int64(tree.Size()))}
+	return audit.Frame{Kind: audit.CheckpointFrame, Run: r, Seq: c.Size, Body: signCheckpoint(t, c, keySeed)}
 }
 
 func verify(frames ...[]audit.Frame) audit.Report {
-	v := audit.Verifier{NodeKey: func(string) (ed25519.PublicKey, error) { return public(1), nil }}
+	v := audit.Verifier{NodeKey: func(string) (ed25519.PublicKey, error) { return testPublicKey(1), nil }}
 	for _, f := range slices.Concat(frames...) {
 		v.Add("n1", f)
 	}
 	return v.Report()
 }
 
-func TestAWholeTrailIsProved(t *testing.T) {
+func TestVerifierProvesIntactLog(t *testing.T) {
 	t.Parallel()
 	r := verify(auditLog(t, run, 35, nil))
 	got := r.Runs[0]
@@ -69,11 +69,11 @@ func TestAWholeTrailIsProved(t *testing.T) {
 }
 
 // findFrame returns the index of the frame with the given kind and sequence number.
-func find(frames []audit.Frame, kind audit.FrameKind, seq uint64) int {
+func findFrame(frames []audit.Frame, kind audit.FrameKind, seq uint64) int {
 	return slices.IndexFunc(frames, func(f audit.Frame) bool { return f.Kind == kind && f.Seq == seq })
 }
 
-func TestWhatWasDoneToATrailIsFound(t *testing.T) {
+func TestVerifierDetectsTampering(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change func(t *testing.T, f []audit.Frame) []audit.Frame
@@ -83,53 +83,53 @@ func TestWhatWasDoneToATrailIsFound(t *testing.T) {
 		proved uint64
 	}{
 		"a record changed": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			f[find(f, audit.RecordFrame, 13)].Body = []byte(`{"kind":"decision"}`)
+			f[findFrame(f, audit.RecordFrame, 13)].Body = []byte(`{"kind":"decision"}`)
 			return f
 		}, audit.FindingChanged, 10, 20, 20},
 		"two records exchanged": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			i, j := find(f, audit.RecordFrame, 11), find(f, audit.RecordFrame, 12)
+			i, j := findFrame(f, audit.RecordFrame, 11), findFrame(f, audit.RecordFrame, 12)
 			f[i].Body, f[j].Body = f[j].Body, f[i].Body
 			return f
 		}, audit.FindingChanged, 10, 20, 20},
 		"a record dropped": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			i := find(f, audit.RecordFrame, 13)
+			i := findFrame(f, audit.RecordFrame, 13)
 			return slices.Delete(f, i, i+1)
 		}, audit.FindingMissing, 13, 14, 20},
 		"a record dropped and the rest renumbered": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			i := find(f, audit.RecordFrame, 13)
+			i := findFrame(f, audit.RecordFrame, 13)
 			for j := i + 1; f[j].Kind == audit.RecordFrame; j++ {
 				f[j].Seq--
 			}
 			return slices.Delete(f, i, i+1)
 		}, audit.FindingMissing, 19, 20, 20},
 		"a record twice": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			i := find(f, audit.RecordFrame, 13)
+			i := findFrame(f, audit.RecordFrame, 13)
 			return slices.Insert(f, i, f[i])
 		}, audit.FindingChanged, 13, 14, 30},
 		"the end cut off, a later checkpoint kept": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			i := find(f, audit.RecordFrame, 25)
-			return append(slices.Clone(f[:i]), f[find(f, audit.CheckpointFrame, 30)])
+			i := findFrame(f, audit.RecordFrame, 25)
+			return append(slices.Clone(f[:i]), f[findFrame(f, audit.CheckpointFrame, 30)])
 		}, audit.FindingMissing, 25, 30, 20},
 		"a middle cut out": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			return slices.Delete(f, find(f, audit.RecordFrame, 5), find(f, audit.EdgeFrame, 20))
+			return slices.Delete(f, findFrame(f, audit.RecordFrame, 5), findFrame(f, audit.EdgeFrame, 20))
 		}, audit.FindingMissing, 5, 20, 10},
 		"a checkpoint by another key": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			tree, err := f[find(f, audit.EdgeFrame, 20)].Tree()
+			tree, err := f[findFrame(f, audit.EdgeFrame, 20)].Tree()
 			if err != nil {
 				t.Fatal(err)
 			}
-			f[find(f, audit.CheckpointFrame, 20)] = noteOf(t, run, tree, 2)
+			f[findFrame(f, audit.CheckpointFrame, 20)] = checkpointFrame(t, run, tree, 2)
 			return f
 		}, audit.FindingUnsigned, 10, 20, 30},
 		"an edge forged along with a record": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			f[find(f, audit.RecordFrame, 13)].Body = []byte(`{"kind":"decision"}`)
+			f[findFrame(f, audit.RecordFrame, 13)].Body = []byte(`{"kind":"decision"}`)
 			tree := audit.NewTree()
-			for _, fr := range f[:find(f, audit.EdgeFrame, 20)] {
+			for _, fr := range f[:findFrame(f, audit.EdgeFrame, 20)] {
 				if fr.Kind == audit.RecordFrame {
 					tree.Append(audit.LeafHash(fr.Body))
 				}
 			}
-			f[find(f, audit.EdgeFrame, 20)] = audit.EdgeOf(run, tree)
+			f[findFrame(f, audit.EdgeFrame, 20)] = audit.EdgeOf(run, tree)
 			return f
 		}, audit.FindingChanged, 20, 30, 10},
 		"two trees signed": {func(t *testing.T, f []audit.Frame) []audit.Frame {
@@ -137,7 +137,7 @@ func TestWhatWasDoneToATrailIsFound(t *testing.T) {
 			for i := range 30 {
 				tree.Append(audit.Hash{byte(i)})
 			}
-			return append(f, noteOf(t, run, tree, 1))
+			return append(f, checkpointFrame(t, run, tree, 1))
 		}, audit.FindingFork, 30, 30, 30},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -158,7 +158,7 @@ func TestWhatWasDoneToATrailIsFound(t *testing.T) {
 	}
 }
 
-func TestARunThatIsGoneIsFound(t *testing.T) {
+func TestVerifierDetectsMissingPreviousRun(t *testing.T) {
 	t.Parallel()
 	first := auditLog(t, run, 20, nil)
 	root := verify(first).Runs[0].Root
@@ -173,7 +173,7 @@ func TestARunThatIsGoneIsFound(t *testing.T) {
 
 	for name, r := range map[string]audit.Report{
 		"dropped":   verify(next("20")),
-		"shortened": verify(first[:find(first, audit.RecordFrame, 10)], next("20")),
+		"shortened": verify(first[:findFrame(first, audit.RecordFrame, 10)], next("20")),
 		"longer":    verify(first, next("21")),
 	} {
 		if !slices.ContainsFunc(r.Findings(), func(f audit.Finding) bool {
@@ -187,7 +187,7 @@ func TestARunThatIsGoneIsFound(t *testing.T) {
 
 // Two processes wrote the same run, and the aggregator stored the other process's records. This process
 // repeats its own records in its next run, so they must not be reported as missing.
-func TestARunThatIsRepeatedIsNotMissing(t *testing.T) {
+func TestVerifierAcceptsRecordsRepeatedInNextRun(t *testing.T) {
 	t.Parallel()
 	first := auditLog(t, run, 20, nil)
 	next := func(from int) []audit.Frame {
@@ -200,14 +200,14 @@ func TestARunThatIsRepeatedIsNotMissing(t *testing.T) {
 		}
 		var out []audit.Frame
 		for i, d := range detail {
-			rec := audit.Record{Kind: audit.KindDecision, Time: at(20), Detail: d}
+			rec := audit.Record{Kind: audit.KindDecision, Time: testTime(20), Detail: d}
 			if i == 0 {
 				rec.Kind = audit.KindRun
 			}
 			out = append(out, audit.Frame{Run: run + 1, Seq: uint64(i), Body: rec.AppendJSON(nil)})
 			tree.Append(audit.LeafHash(out[i].Body))
 		}
-		return append(out, noteOf(t, run+1, tree, 1))
+		return append(out, checkpointFrame(t, run+1, tree, 1))
 	}
 
 	if r := verify(first, next(17)); !r.OK() || r.Findings()[0].Kind != audit.FindingCopied {
@@ -221,8 +221,8 @@ func TestARunThatIsRepeatedIsNotMissing(t *testing.T) {
 
 func FuzzVerifier(f *testing.F) {
 	good := auditLog(f, run, 30, nil)
-	f.Add(stream(good))
-	f.Add(stream(good[:7]))
+	f.Add(encodeFrames(good))
+	f.Add(encodeFrames(good[:7]))
 
 	f.Fuzz(func(t *testing.T, data []byte) {
 		var got []audit.Frame
@@ -247,20 +247,20 @@ func FuzzVerifier(f *testing.F) {
 // The verifier accepts a deletion marker if the node signed the tree from which the log continues. The
 // marker explains all missing records before it, even if another aggregator's part of the log starts
 // elsewhere.
-func TestDeletedRecordsAreNoAlarm(t *testing.T) {
+func TestVerifierAcceptsSignedDeletions(t *testing.T) {
 	t.Parallel()
 	all := auditLog(t, run, 30, nil)
 	edge := func(size uint64) *audit.Tree {
-		tree, err := all[find(all, audit.EdgeFrame, size)].Tree()
+		tree, err := all[findFrame(all, audit.EdgeFrame, size)].Tree()
 		if err != nil {
 			t.Fatal(err)
 		}
 		return tree
 	}
 
-	rest := all[find(all, audit.RecordFrame, 20):]
-	marked := func(size uint64) audit.Frame { return audit.DeletedEdge(run, edge(size), at(21+100*24*3600)) }
-	signed := all[find(all, audit.CheckpointFrame, 20)]
+	rest := all[findFrame(all, audit.RecordFrame, 20):]
+	marked := func(size uint64) audit.Frame { return audit.DeletedEdge(run, edge(size), testTime(21+100*24*3600)) }
+	signed := all[findFrame(all, audit.CheckpointFrame, 20)]
 
 	for name, tc := range map[string]struct {
 		frames []audit.Frame
@@ -270,7 +270,7 @@ func TestDeletedRecordsAreNoAlarm(t *testing.T) {
 		"deleted at another aggregator": {append([]audit.Frame{audit.EdgeOf(run, edge(10)), marked(20), signed}, rest...), true},
 		"without a checkpoint":          {append([]audit.Frame{marked(20)}, rest...), false},
 		"with an edge alone":            {append([]audit.Frame{audit.EdgeOf(run, edge(20)), signed}, rest...), false},
-		"later records are missing":     {append([]audit.Frame{marked(10), all[find(all, audit.CheckpointFrame, 10)]}, rest...), false},
+		"later records are missing":     {append([]audit.Frame{marked(10), all[findFrame(all, audit.CheckpointFrame, 10)]}, rest...), false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

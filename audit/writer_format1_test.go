@@ -6,14 +6,14 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestAProxyOf01MaySayOnlyThatItStopped(t *testing.T) {
+func TestProxyOfRelease01MayOnlyRecordOwnStandDown(t *testing.T) {
 	t.Parallel()
 	proxy := &audit.Writer{Node: "n-1", Proxy: true}
 	stopped := audit.Record{Kind: audit.KindRevocation,
 		Detail: map[string]string{"action": "node.stand-down", "state": "quarantined", "put_out": "2026-01-01T00:00:00Z"}}
 
-	if doubt := proxy.Implausible(&stopped); doubt != "" {
-		t.Errorf("the proxy's own stand-down record is rejected as implausible: %s", doubt)
+	if objection := proxy.Implausible(&stopped); objection != "" {
+		t.Errorf("the proxy's own stand-down record is rejected as implausible: %s", objection)
 	}
 
 	byAdmin := stopped

@@ -16,7 +16,7 @@ import (
 
 // Every new record kind needs an entry in WhoWrites that says which nodes may write it. A kind without an
 // entry is not accepted from any node.
-func TestEveryKindHasItsRow(t *testing.T) {
+func TestWhoWritesCoversEveryRecordKind(t *testing.T) {
 	t.Parallel()
 	file, err := parser.ParseFile(token.NewFileSet(), "record.go", nil, parser.SkipObjectResolution)
 	if err != nil {
@@ -60,7 +60,7 @@ var (
 	aggregator = &audit.Writer{Node: "n1", Region: "eu", ProvisioningKey: "k1"}
 )
 
-func TestANodeWritesAboutItselfAlone(t *testing.T) {
+func TestWriterFlagsImplausibleRecordsAsForged(t *testing.T) {
 	t.Parallel()
 	by := func(subject string) audit.Actor { return audit.Actor{Subject: subject, ProvisioningKey: "k1"} }
 	for name, tc := range map[string]struct {
@@ -118,12 +118,12 @@ func TestANodeWritesAboutItselfAlone(t *testing.T) {
 
 // verifyTimedRun verifies a run that began at start. Each element of stretches lists the times of some
 // records, followed by the time of the checkpoint that covers them.
-func dated(
+func verifyTimedRun(
 	t *testing.T, start time.Time, records func(at time.Time) audit.Record, stretches ...[]time.Time,
 ) audit.Report {
 	t.Helper()
 	v := audit.Verifier{
-		NodeKey: func(string) (ed25519.PublicKey, error) { return public(1), nil },
+		NodeKey: func(string) (ed25519.PublicKey, error) { return testPublicKey(1), nil },
 		Writer:  func(string) *audit.Writer { return proxy },
 	}
 
@@ -139,13 +139,13 @@ func dated(
 
 		c := audit.Checkpoint{Mesh: "m", Node: "n1", Run: run, Size: tree.Size(), Root: tree.Root(),
 			Time: times[last]}
-		v.Add("n1", audit.Frame{Kind: audit.CheckpointFrame, Run: run, Seq: c.Size, Body: checkpoint(t, c, 1)})
+		v.Add("n1", audit.Frame{Kind: audit.CheckpointFrame, Run: run, Seq: c.Size, Body: signCheckpoint(t, c, 1)})
 	}
 
 	return v.Report()
 }
 
-func TestTimesFitTheCheckpoints(t *testing.T) {
+func TestVerifierChecksRecordTimesAgainstCheckpoints(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC)
 	s := func(n int) time.Time { return now.Add(time.Duration(n) * time.Second) }
@@ -193,7 +193,7 @@ func TestTimesFitTheCheckpoints(t *testing.T) {
 		"the whole run in the year 9999": {year9999, decision, [][]time.Time{{year9999, s(1)}},
 			[]audit.FindingKind{audit.FindingClock}},
 	} {
-		r := dated(t, tc.start, tc.records, tc.stretches...)
+		r := verifyTimedRun(t, tc.start, tc.records, tc.stretches...)
 		var found []audit.FindingKind
 		for _, f := range r.Findings() {
 			found = append(found, f.Kind)

@@ -28,7 +28,7 @@ func TestDialRejectsMissingOrEmptyProfile(t *testing.T) {
 	}
 }
 
-func TestDialRefusesContentsWithoutRepeatingThem(t *testing.T) {
+func TestDialRejectsProfileContentsWithoutEchoingThem(t *testing.T) {
 	t.Parallel()
 	_, err := client.Dial(`{"name": "ana", "key": "hunter2`)
 

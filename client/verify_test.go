@@ -31,7 +31,7 @@ const (
 
 // fakeKeyServer serves a mesh's key set. It is the HTTP transport of its verifiers, so that they can run in
 // a synctest bubble. Every host serves the same keys.
-type mint struct {
+type fakeKeyServer struct {
 	t       testing.TB
 	mu      sync.Mutex // guards the fields below
 	keys    []jose.JSONWebKey
@@ -40,9 +40,11 @@ type mint struct {
 	broken  map[string]string // failure mode by host: "down", "hangs" or "redirects"
 }
 
-func newMint(t testing.TB) *mint { return &mint{t: t, maxAge: 60, broken: map[string]string{}} }
+func newFakeKeyServer(t testing.TB) *fakeKeyServer {
+	return &fakeKeyServer{t: t, maxAge: 60, broken: map[string]string{}}
+}
 
-func (m *mint) RoundTrip(r *http.Request) (*http.Response, error) {
+func (m *fakeKeyServer) RoundTrip(r *http.Request) (*http.Response, error) {
 	w := httptest.NewRecorder()
 	var state string
 	m.change(func() {
@@ -65,13 +67,13 @@ func (m *mint) RoundTrip(r *http.Request) (*http.Response, error) {
 	return w.Result(), nil
 }
 
-func (m *mint) change(f func()) {
+func (m *fakeKeyServer) change(f func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	f()
 }
 
-func (m *mint) fetched() int {
+func (m *fakeKeyServer) fetched() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.fetches
@@ -85,7 +87,7 @@ func newKey(t testing.TB) *ecdsa.PrivateKey {
 	return key
 }
 
-func (m *mint) announce(kid string) *ecdsa.PrivateKey {
+func (m *fakeKeyServer) publishKey(kid string) *ecdsa.PrivateKey {
 	key := newKey(m.t)
 	m.change(func() {
 		m.keys = append(m.keys, jose.JSONWebKey{Key: key.Public(), KeyID: kid, Algorithm: "ES256", Use: "sig"})
@@ -93,7 +95,7 @@ func (m *mint) announce(kid string) *ecdsa.PrivateKey {
 	return key
 }
 
-func (m *mint) verifier(urls ...string) *client.Verifier {
+func (m *fakeKeyServer) verifier(urls ...string) *client.Verifier {
 	v, err := client.NewVerifier(client.VerifierConfig{Issuer: issuer, Audience: group, JWKSURLs: urls,
 		HTTPClient: &http.Client{Transport: m}, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
@@ -104,7 +106,7 @@ func (m *mint) verifier(urls ...string) *client.Verifier {
 
 // checkStatus signs a new assertion with the given key, and checks the HTTP status that the verifier
 // responds with.
-func (m *mint) answers(v *client.Verifier, key *ecdsa.PrivateKey, kid string, want int, what string) {
+func (m *fakeKeyServer) checkStatus(v *client.Verifier, key *ecdsa.PrivateKey, kid string, want int, what string) {
 	m.t.Helper()
 	tk := goodToken(key, time.Now())
 	tk.kid = kid
@@ -170,8 +172,8 @@ func serve(v *client.Verifier, assertions ...string) (status int, seen *client.I
 func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
-	m := newMint(t)
-	key := m.announce("k1")
+	m := newFakeKeyServer(t)
+	key := m.publishKey("k1")
 	rsaKey, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
 		t.Fatal(err)
@@ -284,48 +286,48 @@ func TestNewVerifierRefusesWeakConfig(t *testing.T) {
 
 // The tests below use synctest and are not parallel, because they sign tokens. See CONTRIBUTING.md.
 
-func TestKeyRotationAndRevocation(t *testing.T) {
+func TestVerifierFollowsKeyRotationAndRevocation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newMint(t)
-		first := m.announce("k1")
+		m := newFakeKeyServer(t)
+		first := m.publishKey("k1")
 		v := m.verifier("https://eu", "https://us")
 
-		m.answers(v, first, "k1", 200, "first key")
-		m.answers(v, first, "k1", 200, "cached key")
+		m.checkStatus(v, first, "k1", 200, "first key")
+		m.checkStatus(v, first, "k1", 200, "cached key")
 
-		second := m.announce("k2")
-		m.answers(v, second, "k2", 401, "new key within a second of a fetch")
+		second := m.publishKey("k2")
+		m.checkStatus(v, second, "k2", 401, "new key within a second of a fetch")
 		if n := m.fetched(); n != 2 {
 			t.Errorf("key set fetches = %d, want 2, one per URL: unknown key IDs must not let anyone trigger more fetches", n)
 		}
 
 		time.Sleep(time.Second)
-		m.answers(v, second, "k2", 200, "new key")
+		m.checkStatus(v, second, "k2", 200, "new key")
 
 		m.change(func() { m.keys, m.broken["us"], m.maxAge = m.keys[1:], "down", 5 })
 		time.Sleep(time.Minute)
-		m.answers(v, first, "k1", 401, "revoked key that an address which is down once had")
-		m.answers(v, second, "k2", 200, "remaining key")
+		m.checkStatus(v, first, "k1", 401, "revoked key that an address which is down once had")
+		m.checkStatus(v, second, "k2", 200, "remaining key")
 
 		m.change(func() { m.keys = nil })
 		time.Sleep(5 * time.Second)
-		m.answers(v, second, "k2", 401, "last key revoked, after jwks_max_age")
+		m.checkStatus(v, second, "k2", 401, "last key revoked, after jwks_max_age")
 	})
 }
 
 func TestVerifierWithUnreachableKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newMint(t)
-		key := m.announce("k1")
+		m := newFakeKeyServer(t)
+		key := m.publishKey("k1")
 		m.broken["us"], m.broken["moved"] = "hangs", "redirects"
-		m.answers(m.verifier("https://us"), key, "k1", 503, "no answer")
-		m.answers(m.verifier("https://moved"), key, "k1", 503, "redirect")
+		m.checkStatus(m.verifier("https://us"), key, "k1", 503, "no answer")
+		m.checkStatus(m.verifier("https://moved"), key, "k1", 503, "redirect")
 
 		v := m.verifier("https://us", "https://eu")
 		within := func(limit time.Duration, what string) {
 			t.Helper()
 			started := time.Now()
-			if m.answers(v, key, "k1", 200, what); time.Since(started) > limit {
+			if m.checkStatus(v, key, "k1", 200, what); time.Since(started) > limit {
 				t.Errorf("%s: verification took %s, want at most %s", what, time.Since(started), limit)
 			}
 			time.Sleep(2 * time.Minute)
@@ -336,13 +338,13 @@ func TestVerifierWithUnreachableKeys(t *testing.T) {
 		m.change(func() { m.broken["eu"] = "hangs" })
 		within(time.Second, "all addresses hang")
 		time.Sleep(time.Hour)
-		m.answers(v, key, "k1", 503, "keys older than an hour")
+		m.checkStatus(v, key, "k1", 503, "keys older than an hour")
 	})
 }
 
 func TestOtherRequestsDoNotDelayUnknownKeyFetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newMint(t)
+		m := newFakeKeyServer(t)
 		m.broken["us"] = "hangs"
 		v, tk := m.verifier("https://us", "https://eu"), goodToken(newKey(t), time.Now())
 		assertion := tk.sign(t)
@@ -362,8 +364,8 @@ func TestOtherRequestsDoNotDelayUnknownKeyFetch(t *testing.T) {
 }
 
 func FuzzAssertion(f *testing.F) {
-	m := newMint(f)
-	tk := goodToken(m.announce("k1"), time.Now())
+	m := newFakeKeyServer(f)
+	tk := goodToken(m.publishKey("k1"), time.Now())
 	tk.claims["exp"] = time.Now().Add(24 * time.Hour).Unix()
 	good, v := tk.sign(f), m.verifier("https://eu")
 	payload := strings.Split(good, ".")[1]

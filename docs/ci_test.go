@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestCIRecipesOpenNoApplication(t *testing.T) {
+func TestCIGuideServicesGetOnlyAdminTokens(t *testing.T) {
 	t.Parallel()
 	examples := regexp.MustCompile("(?s)```yaml\n(kind: Service.*?)```").FindAllSubmatch(must.Get(os.ReadFile("ci.md")), -1)
 	if len(examples) == 0 {

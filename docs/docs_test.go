@@ -153,7 +153,7 @@ func TestEveryFieldOfEachKindIsExplained(t *testing.T) {
 	}
 }
 
-func TestEveryKeyOfAnItemIsExplained(t *testing.T) {
+func TestEveryAccessRuleKeyIsDocumented(t *testing.T) {
 	t.Parallel()
 	var item policy.Item
 	fill(reflect.ValueOf(&item).Elem())

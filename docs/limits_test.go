@@ -17,7 +17,7 @@ import (
 // In limits.md, each figure names its constant: 64 KiB <!-- policy.maxText -->.
 var statedLimit = regexp.MustCompile(`(\d[\d,]*)(?: (\w+))? <!-- ([\w/-]+)\.(\w+) -->`)
 
-func TestLimitsAreThoseOfTheCode(t *testing.T) {
+func TestDocumentedLimitsMatchConstants(t *testing.T) {
 	t.Parallel()
 	units := map[string]int64{"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "ms": int64(time.Millisecond),
 		"s": int64(time.Second), "minutes": int64(time.Minute), "hour": int64(time.Hour), "hours": int64(time.Hour),
@@ -52,7 +52,7 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 
 	// The packages checked below limit what administrators can write. The following limits are exempt because
 	// they are internal, or are stated in the field's reference or in its validation error.
-	unmet := []string{"policy.maxProblems", "policy.maxNames", "policy.maxNearest", "policy.maxPath",
+	exempt := []string{"policy.maxProblems", "policy.maxNames", "policy.maxNearest", "policy.maxPath",
 		"node/resource.maxIconText", "policy.maxIDInName", "policy.maxRemedy", "policy.maxAllCases",
 		"node/resource.maxRequesterCombinations",
 		"node/control/secrets.maxNamedGone", "node/resource.MaxRedirectURI", "node/resource.MaxTokenLife",
@@ -66,7 +66,7 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 	for _, dir := range []string{"policy", "node/resource", "node/control/secrets"} {
 		for name := range all.of(t, dir) {
 			if full := dir + "." + name; strings.EqualFold(name[:min(3, len(name))], "max") && !stated[full] &&
-				!slices.Contains(unmet, full) {
+				!slices.Contains(exempt, full) {
 				t.Errorf("limits.md lacks %s", full)
 			}
 		}

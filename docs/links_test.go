@@ -13,7 +13,7 @@ import (
 )
 
 // isNonSourceDir reports whether a directory is hidden, installed or built, and so not part of the source.
-func isForeign(folder string) bool {
+func isNonSourceDir(folder string) bool {
 	base := path.Base(folder)
 	return folder != "." && (base[0] == '.' || base == "node_modules" || folder == "dist")
 }
@@ -26,7 +26,7 @@ func markdownPages(t *testing.T, fsys fs.FS) map[string]string {
 		switch {
 		case err != nil:
 			return err
-		case entry.IsDir() && isForeign(name):
+		case entry.IsDir() && isNonSourceDir(name):
 			return fs.SkipDir
 		case path.Ext(name) != ".md":
 			return nil

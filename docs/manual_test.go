@@ -71,7 +71,7 @@ func TestDecisionsAreListedAndCitedOnesExist(t *testing.T) {
 		switch {
 		case err != nil:
 			return err
-		case entry.IsDir() && isForeign(name):
+		case entry.IsDir() && isNonSourceDir(name):
 			return fs.SkipDir
 		case path.Ext(name) != ".go" && path.Ext(name) != ".md":
 			return nil

@@ -14,11 +14,11 @@ import (
 )
 
 var (
-	wholeName  = regexp.MustCompile(`"(iapmesh_[a-z0-9_]+)"`)
-	oneSystem  = regexp.MustCompile(`Subsystem: "([a-z_]+)"`)
-	partedName = regexp.MustCompile(`Subsystem: "([a-z_]+)",\s+Name: "([a-z_]+)"`)
-	helperCall = regexp.MustCompile(`(?:counter|gauge|histogram|gaugeFunc)\(\s*(?:"([a-z]+)", )?"([a-z_]+)",`)
-	mentioned  = regexp.MustCompile(`\biapmesh_[a-z0-9_]+`)
+	fullMetricName   = regexp.MustCompile(`"(iapmesh_[a-z0-9_]+)"`)
+	metricSubsystem  = regexp.MustCompile(`Subsystem: "([a-z_]+)"`)
+	subsystemAndName = regexp.MustCompile(`Subsystem: "([a-z_]+)",\s+Name: "([a-z_]+)"`)
+	helperCall       = regexp.MustCompile(`(?:counter|gauge|histogram|gaugeFunc)\(\s*(?:"([a-z]+)", )?"([a-z_]+)",`)
+	metricMention    = regexp.MustCompile(`\biapmesh_[a-z0-9_]+`)
 )
 
 // metricNames returns the names of all metrics that the non-test source code defines.
@@ -43,19 +43,19 @@ func metricNames(t *testing.T) map[string]bool {
 		}
 
 		text := string(data)
-		for _, m := range wholeName.FindAllStringSubmatch(text, -1) {
+		for _, m := range fullMetricName.FindAllStringSubmatch(text, -1) {
 			names[m[1]] = true
 		}
 
 		if !strings.Contains(text, `Namespace: "iapmesh"`) {
 			return nil
 		}
-		for _, m := range partedName.FindAllStringSubmatch(text, -1) {
+		for _, m := range subsystemAndName.FindAllStringSubmatch(text, -1) {
 			names["iapmesh_"+m[1]+"_"+m[2]] = true
 		}
 
 		system := ""
-		if m := oneSystem.FindStringSubmatch(text); m != nil {
+		if m := metricSubsystem.FindStringSubmatch(text); m != nil {
 			system = m[1]
 		}
 		for _, m := range helperCall.FindAllStringSubmatch(text, -1) {
@@ -72,7 +72,7 @@ func metricNames(t *testing.T) map[string]bool {
 	return names
 }
 
-func TestMetricsAreExplainedAndNoOthersNamed(t *testing.T) {
+func TestMetricDocsMatchMetricsInCode(t *testing.T) {
 	t.Parallel()
 	names := metricNames(t)
 	if len(names) < 50 {
@@ -96,7 +96,7 @@ func TestMetricsAreExplainedAndNoOthersNamed(t *testing.T) {
 		"operating.md": page(t, "operating.md"), "audit-log.md": page(t, "audit-log.md"),
 		"route-reference.md": page(t, "route-reference.md"), "configuration.md": page(t, "configuration.md"),
 		"alerts.yaml": page(t, "../deploy/prometheus/alerts.yaml"), "alerts.md": page(t, "runbooks/alerts.md")} {
-		for _, name := range mentioned.FindAllString(text, -1) {
+		for _, name := range metricMention.FindAllString(text, -1) {
 			base := name
 			for _, suffix := range []string{"_bucket", "_sum", "_count"} {
 				base = strings.TrimSuffix(base, suffix)

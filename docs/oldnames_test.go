@@ -11,10 +11,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 )
 
-func TestEachReleasedMetricIsThereOrHasARow(t *testing.T) {
+func TestRemovedMetricsAreListedInCompatTable(t *testing.T) {
 	t.Parallel()
 	today := metricNames(t)
-	gone := slices.DeleteFunc(mentioned.FindAllString(page(t, "../internal/release/compat/testdata/0.1/metrics.txt"), -1),
+	gone := slices.DeleteFunc(metricMention.FindAllString(page(t, "../internal/release/compat/testdata/0.1/metrics.txt"), -1),
 		func(name string) bool { return today[name] })
 
 	var rows []string
@@ -24,7 +24,7 @@ func TestEachReleasedMetricIsThereOrHasARow(t *testing.T) {
 		if m.New != "" {
 			want[m.Old] = m.New
 		}
-		for _, name := range mentioned.FindAllString(m.New+m.Instead, -1) {
+		for _, name := range metricMention.FindAllString(m.New+m.Instead, -1) {
 			if !today[name] {
 				t.Errorf("the compat table entry for %s refers to %s, which the code does not define", m.Old, name)
 			}

@@ -33,7 +33,7 @@ const pageWithin = time.Minute
 
 // The test drives a real browser. The user signs in, is served in other regions without signing in again,
 // is denied access to a restricted application, and signs out. Run with -artifacts to keep the screenshots.
-func TestBrowser(t *testing.T) {
+func TestBrowserSignsInAcrossRegionsAndSignsOut(t *testing.T) {
 	t.Parallel()
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {

@@ -104,21 +104,21 @@ func readPlan(t *testing.T) (p plan) {
 
 // rounds returns an iterator over the scenarios to run against one mesh.
 func (p plan) rounds(all []scenario) (next func() (round, bool)) {
-	chance, end := rand.New(rand.NewPCG(p.seed, 0)), time.Now().Add(p.chaos)
+	random, end := rand.New(rand.NewPCG(p.seed, 0)), time.Now().Add(p.chaos)
 	var due, spare []round // due rounds always run; spare rounds run only while there is time left
 	for _, f := range all {
 		switch {
 		case p.chaos > 0 && f.tags&lasting != 0:
 			due = append(due, round{f, outlastsRule})
 		case p.chaos > 0:
-			spare = append(spare, round{f, time.Duration(chance.IntN(30)) * time.Second})
+			spare = append(spare, round{f, time.Duration(random.IntN(30)) * time.Second})
 		case p.chosen && strings.Contains(f.name, p.only), !p.chosen && f.tags&short != 0:
 			due = append(due, round{f, p.lasts})
 		}
 	}
 
 	shuffled := func(rounds []round) []round {
-		chance.Shuffle(len(rounds), func(i, j int) { rounds[i], rounds[j] = rounds[j], rounds[i] })
+		random.Shuffle(len(rounds), func(i, j int) { rounds[i], rounds[j] = rounds[j], rounds[i] })
 		return rounds
 	}
 	if p.chaos > 0 {
@@ -137,7 +137,7 @@ func (p plan) rounds(all []scenario) (next func() (round, bool)) {
 		case len(spare) > 0:
 			now, spare = spare[0], spare[1:]
 		default:
-			now = round{all[chance.IntN(len(all))], time.Duration(chance.IntN(30)) * time.Second}
+			now = round{all[random.IntN(len(all))], time.Duration(random.IntN(30)) * time.Second}
 		}
 		return now, true
 	}
@@ -178,7 +178,7 @@ func (tr *traffic) plays(visitor *user, f round) {
 
 	tr.during(visitor, func() { f.does(tr, f.lasts) })
 	broken := time.Since(began)
-	tr.promisesHold(visitor)
+	tr.checksGuarantees(visitor)
 	if w.T.Failed() {
 		w.T.FailNow()
 	}

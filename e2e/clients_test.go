@@ -121,13 +121,13 @@ func (b balancer) serve(t testing.TB) string {
 			return
 		}
 		fmt.Fprint(from, "HTTP/1.1 200 OK\r\n\r\n")
-		join(from, to)
+		spliceConns(from, to)
 	}))
 	t.Cleanup(s.Close)
 	return s.Listener.Addr().String()
 }
 
-func join(a, b net.Conn) {
+func spliceConns(a, b net.Conn) {
 	go func() {
 		_, _ = io.Copy(a, b)
 		a.Close()
@@ -211,7 +211,7 @@ func (c *programs) tries(t *testing.T, text, name string, args ...string) (strin
 	return string(out), err
 }
 
-func usesGit(t *testing.T, c *programs, before bool) {
+func usesGit(t *testing.T, c *programs, beforeKill bool) {
 	const at = "https://git.localhost/shop.git"
 	as := func(token string, args ...string) (string, error) {
 		return c.tries(t, "", "git", append([]string{"-c", "user.name=ana", "-c", "user.email=ana@example.com",
@@ -225,7 +225,7 @@ func usesGit(t *testing.T, c *programs, before bool) {
 		}
 	}
 
-	if before {
+	if beforeKill {
 		c.token(t, "git.localhost") // wait until the node serves the host
 		// With a wrong password, Git shows the user how to get a token.
 		if out, err := as("wrong", "clone", at, "nothing"); err == nil || !strings.Contains(out,
@@ -236,9 +236,9 @@ func usesGit(t *testing.T, c *programs, before bool) {
 		git("clone", at, "shop")
 	}
 
-	name := fmt.Sprint("before-", before)
+	name := fmt.Sprint("before-", beforeKill)
 	file := []byte(name)
-	if before {
+	if beforeKill {
 		file = randomBytes(100 << 20)
 	}
 	if err := os.WriteFile(filepath.Join(c.Dir, "shop", name), file, 0o600); err != nil {
@@ -248,7 +248,7 @@ func usesGit(t *testing.T, c *programs, before bool) {
 	git("-C", "shop", "add", ".")
 	git("-C", "shop", "commit", "-m", name)
 	git("-C", "shop", "push", "origin", "HEAD")
-	if before {
+	if beforeKill {
 		git("clone", at, "clone")
 		if got, err := os.ReadFile(filepath.Join(c.Dir, "clone", name)); err != nil || !bytes.Equal(got, file) {
 			t.Errorf("pushed %d bytes and cloned %d back (error %v), want identical contents", len(file), len(got), err)
@@ -266,12 +266,12 @@ func usesGit(t *testing.T, c *programs, before bool) {
 	}
 }
 
-func usesRegistry(t *testing.T, c *programs, before bool) {
+func usesRegistry(t *testing.T, c *programs, beforeKill bool) {
 	auth := filepath.Join(c.Dir, "registry.json")
 	skopeo := func(text string, args ...string) string {
 		return c.does(t, text, "skopeo", append([]string{"--insecure-policy"}, args...)...)
 	}
-	if !before { // Reuse the login from before the node was killed.
+	if !beforeKill { // Reuse the login from before the node was killed.
 		skopeo("", "copy", "--src-authfile", auth, "docker://registry.localhost/shop:1", "dir:"+t.TempDir())
 		return
 	}
@@ -302,14 +302,14 @@ func write(w io.Writer, text string) error {
 	return err
 }
 
-func usesNPM(t *testing.T, c *programs, before bool) {
+func usesNPM(t *testing.T, c *programs, beforeKill bool) {
 	config := filepath.Join(c.Dir, "npmrc")
 	npm := func(dir string, args ...string) {
 		t.Helper()
 		c.does(t, "", "npm", append(args, "--prefix", dir, "--userconfig", config, "--cache", filepath.Join(c.Dir, "npm"),
 			"--no-audit", "--no-fund", "--no-update-notifier")...)
 	}
-	if before {
+	if beforeKill {
 		lib := filepath.Join(c.Dir, "lib")
 		if err := errors.Join(os.Mkdir(lib, 0o700),
 			os.WriteFile(filepath.Join(lib, "package.json"), []byte(`{"name": "@shop/lib", "version": "1.0.0"}`), 0o600),
@@ -329,14 +329,14 @@ func usesPip(t *testing.T, c *programs, _ bool) {
 
 // usesRclone copies and moves files on WebDAV servers, which reject a Destination header that names another
 // host.
-func usesRclone(t *testing.T, c *programs, before bool) {
+func usesRclone(t *testing.T, c *programs, beforeKill bool) {
 	rclone := func(args ...string) string {
 		t.Helper()
 		return c.does(t, "", "rclone", append([]string{"--config", filepath.Join(c.Dir, "rclone.conf"), "--retries=1"},
 			args...)...)
 	}
 
-	if before {
+	if beforeKill {
 		c.token(t, "files.localhost") // wait until the node serves the host
 		rclone("config", "create", "files", "webdav", "url=https://files.localhost/",
 			"bearer_token_command="+harness.Binary(t)+" token files.localhost")
@@ -345,7 +345,7 @@ func usesRclone(t *testing.T, c *programs, before bool) {
 	}
 
 	for _, name := range []string{"files", "team"} {
-		local, at, data := t.TempDir(), fmt.Sprintf("%s:%v/", name, before), randomBytes(10<<20)
+		local, at, data := t.TempDir(), fmt.Sprintf("%s:%v/", name, beforeKill), randomBytes(10<<20)
 		if err := os.WriteFile(filepath.Join(local, "é %#?&+;.bin"), data, 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -389,7 +389,7 @@ func usesGRPC(t *testing.T, c *programs, _ bool) {
 				from.Close()
 				continue
 			}
-			go join(from, to)
+			go spliceConns(from, to)
 		}
 	}()
 

@@ -60,11 +60,11 @@ func newClock(t testing.TB) clock {
 	return c
 }
 
-func (c clock) set(wrong time.Duration) {
+func (c clock) set(offset time.Duration) {
 	c.t.Helper()
 	f, err := os.OpenFile(c.file, os.O_CREATE|os.O_WRONLY, 0o600)
 	if err == nil {
-		_, err = f.Write(endian.LittleEndian.AppendUint64(nil, uint64(wrong/time.Second)))
+		_, err = f.Write(endian.LittleEndian.AppendUint64(nil, uint64(offset/time.Second)))
 	}
 	if err != nil {
 		c.t.Fatal(err)
@@ -127,7 +127,7 @@ func buildSkewable(t testing.TB) string {
 }
 
 // skewsClock steps the clock of a running node by offset, and steps it back after the given duration.
-func (tr *traffic) misleads(long, wrong time.Duration, s *server) {
+func (tr *traffic) skewsClock(duration, offset time.Duration, s *server) {
 	tr.cluster.T.Helper()
 	skewed := buildSkewable(tr.cluster.T)
 	c := newClock(tr.cluster.T)
@@ -136,8 +136,8 @@ func (tr *traffic) misleads(long, wrong time.Duration, s *server) {
 	s.starts()
 	s.isReady()
 
-	c.set(wrong)
-	lasts(long)
+	c.set(offset)
+	lasts(duration)
 	c.set(0)
 	s.isReady()
 

@@ -14,7 +14,7 @@ import (
 
 // The test presses Ctrl-C in a program that iapmesh connect runs. The mesh runs release 0.2, whose nodes do
 // not support the request for a route's scheme.
-func TestConnectInATerminal(t *testing.T) {
+func TestConnectKeepsTunnelOpenAfterCtrlCInTerminal(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMeshOf(t, harness.Release02(t))
 

@@ -45,13 +45,13 @@ func TestConsole(t *testing.T) {
 		t.Errorf("the chart's axes have %s labels, want 7 (3 counts and 4 times)", labels)
 	}
 
-	b.seesWhoMayOpenWhat(refused.ID)
+	b.reviewsAccess(refused.ID)
 	b.appliesAChange()
 	ana.Asks(south, m.Hosts.Billing, "/", http.StatusOK)
 	b.endsASession(bob)
 	b.handlesKeys()
-	b.provesTheAuditLog()
-	b.seesThePagesOfUsers()
+	b.searchesAndVerifiesAuditLog()
+	b.seesEndUserPages()
 	b.endsAConnection()
 	b.connectsAnMCPClient()
 	b.asksForAccess()
@@ -62,7 +62,7 @@ func TestConsole(t *testing.T) {
 	b.checks("signed-out", "You are signed out of the console")
 }
 
-func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
+func (b *checkedBrowser) reviewsAccess(refused string) {
 	b.clicks("Applications")
 	b.checks("routes", "2 routes", "In group dev/finance", "1 healthy")
 	b.clicks("billing")
@@ -171,10 +171,10 @@ func (b *checkedBrowser) watchesAKeyChange() {
 	b.reads("spare revoked", "The revocation is in force on 3 of 3 nodes")
 }
 
-func (b *checkedBrowser) provesTheAuditLog() {
+func (b *checkedBrowser) searchesAndVerifiesAuditLog() {
 	b.clicks("Audit")
 	b.checks("audit", "entries in the last hour", "Live.")
-	b.readsTimesInTheOwnZone()
+	b.readsTimesInLocalZone()
 
 	b.does("search", chromedp.SendKeys("#q", "/later"+kb.Enter))
 	b.checks("audit-nothing", "No entries for “/later”", "Live.")
@@ -184,13 +184,13 @@ func (b *checkedBrowser) provesTheAuditLog() {
 	b.clicks("Show 1 new entry")
 	b.reads("GET echo.localhost/later")
 
-	b.searchesDays()
+	b.searchesByDate()
 	b.clicks("Check the whole log")
 	b.clicks("Check the whole log now")
 	b.checks("proof", "No tampering or gaps found in", "ap-south-1")
 }
 
-func (b *checkedBrowser) seesThePagesOfUsers() {
+func (b *checkedBrowser) seesEndUserPages() {
 	west := b.mesh.In("eu-west")
 	original, err := os.ReadFile(b.mesh.MeshYAML) // The original file restricts billing to finance again.
 	if err != nil {
@@ -322,11 +322,11 @@ func openCheckedBrowserAt(t *testing.T, m *harness.DevMesh) *checkedBrowser {
 	if err != nil {
 		harness.Lacks(t, "axe-core, which make e2e installs with npm")
 	}
-	return (&checkedBrowser{&browser{t: t, mesh: m}, path, string(axe)}).beside()
+	return (&checkedBrowser{&browser{t: t, mesh: m}, path, string(axe)}).opensAnotherBrowser()
 }
 
 // opensAnotherBrowser starts a separate browser, with its own cookies, for another user.
-func (b *checkedBrowser) beside() *checkedBrowser {
+func (b *checkedBrowser) opensAnotherBrowser() *checkedBrowser {
 	b.t.Helper()
 	other := &checkedBrowser{openBrowser(b.t, b.mesh, b.path), b.path, b.axe}
 	_, err := chromedp.Call(other.ctx, cdppage.AddScriptToEvaluateOnNewDocument, cdppage.AddScriptToEvaluateOnNewDocumentParams{
@@ -335,7 +335,7 @@ func (b *checkedBrowser) beside() *checkedBrowser {
 			addEventListener("error", e => blocked.push("a script fails: " + e.message))`})
 	if err == nil {
 		_, err = chromedp.Call(other.ctx, emulation.SetTimezoneOverride,
-			emulation.SetTimezoneOverrideParams{TimezoneID: readersZone})
+			emulation.SetTimezoneOverrideParams{TimezoneID: browserTimeZone})
 	}
 	if err != nil {
 		b.t.Fatal(err)

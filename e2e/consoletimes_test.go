@@ -10,8 +10,8 @@ import (
 
 // The time zone that the test browsers use. It has no daylight saving time.
 const (
-	readersZone   = "Asia/Colombo"
-	readersOffset = 5*time.Hour + 30*time.Minute
+	browserTimeZone  = "Asia/Colombo"
+	browserUTCOffset = 5*time.Hour + 30*time.Minute
 )
 
 // firstTime returns the instant, text and title of the first <time> element under a selector.
@@ -28,7 +28,7 @@ func (b *checkedBrowser) firstTime(selector string) (at time.Time, text, title s
 
 // readsTimesInLocalZone checks that times are shown in the browser's time zone and can be switched to UTC.
 // It must be called on the audit log page, whose last line changes every second.
-func (b *checkedBrowser) readsTimesInTheOwnZone() {
+func (b *checkedBrowser) readsTimesInLocalZone() {
 	says := func(selector string, offset time.Duration, zone string) {
 		b.t.Helper()
 		at, text, title := b.firstTime(selector)
@@ -40,8 +40,8 @@ func (b *checkedBrowser) readsTimesInTheOwnZone() {
 	}
 
 	b.script(`new Promise(done => addEventListener("parts", () => done(""), true))`)
-	says("tbody", readersOffset, "GMT+5:30")
-	says("#news", readersOffset, "GMT+5:30")
+	says("tbody", browserUTCOffset, "GMT+5:30")
+	says("#news", browserUTCOffset, "GMT+5:30")
 
 	toggle := func() {
 		b.script(`document.querySelector("#zone button").focus(); ""`)
@@ -54,13 +54,13 @@ func (b *checkedBrowser) readsTimesInTheOwnZone() {
 	says("tbody", 0, "UTC")
 
 	toggle()
-	b.reads("Dates are in the time zone "+readersZone, "Times are in "+readersZone)
+	b.reads("Dates are in the time zone "+browserTimeZone, "Times are in "+browserTimeZone)
 }
 
 // searchesByDate finds the page's only row again by searching for its date in the browser's time zone.
-func (b *checkedBrowser) searchesDays() {
+func (b *checkedBrowser) searchesByDate() {
 	at, _, _ := b.firstTime("tbody")
-	day := at.Add(readersOffset)
+	day := at.Add(browserUTCOffset)
 	for _, field := range []string{"first", "last"} {
 		b.script(`(e => { e.value = "` + day.Format(time.DateOnly) + `"; e.dispatchEvent(new Event("input")) })(
 			document.getElementById("` + field + `")); ""`)
@@ -70,7 +70,7 @@ func (b *checkedBrowser) searchesDays() {
 	}
 
 	b.clicks("Search")
-	b.checks("audit-days", "1 entry for “/later” on "+day.Format("2 January 2006")+" ("+readersZone+")",
+	b.checks("audit-days", "1 entry for “/later” on "+day.Format("2 January 2006")+" ("+browserTimeZone+")",
 		"--since "+day.Format(time.DateOnly)+"T00:00:00+05:30", "Export as CSV")
 	if b.script(`(e => { const box = e.offsetWidth; e.style.width = "auto"; const needed = e.offsetWidth
 		e.style.width = ""; return String(box >= needed) })(document.getElementById("kind"))`) != "true" {

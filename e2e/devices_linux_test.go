@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	confirm = "Verify your identity"
+	verifyIdentityButton = "Verify your identity"
 	// A step-up must return to the full URL, including its query and fragment.
 	queryAndFragment = "?tab=a%20b#/view/1?c=(d)"
 )
@@ -113,7 +113,7 @@ func TestDeviceInterop(t *testing.T) {
 			l := b.start(t, c.DevMesh, other)
 			l.visits(c.balancer.URL(laptopsHost, "/hello"))
 			l.signsIn()
-			l.presses(confirm, "a managed device")
+			l.presses(verifyIdentityButton, "a managed device")
 			l.presses("Try again", "This is not a managed device")
 			l.reads("This is not a managed device")
 			l.visits(c.balancer.URL(mixedHost, "/strong/open"))
@@ -134,14 +134,14 @@ func (l *laptop) stepsUp(origin string) {
 	device := origin + "/strong/device" + queryAndFragment
 	l.visits(device)
 	l.signsIn()
-	l.presses(confirm, "requires a managed device")
+	l.presses(verifyIdentityButton, "requires a managed device")
 	l.isServedAt(device)
 
 	for _, step := range []struct{ path, needs string }{
 		{"/strong/mfa", "requires recent MFA"}, {"/strong/passkey", "such as a passkey"},
 	} {
 		l.visits(origin + step.path + queryAndFragment)
-		l.presses(confirm, step.needs)
+		l.presses(verifyIdentityButton, step.needs)
 		l.signsIn()
 		l.isServedAt(origin + step.path + queryAndFragment)
 	}

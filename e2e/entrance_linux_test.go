@@ -94,30 +94,30 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 			"--cidr", cidrs, "--key-out", name+".key")
 	}
 
-	for i, way := range []struct {
+	for i, setupCase := range []struct {
 		name, entrance, proxy string
 		at                    *plant
 	}{
 		{"natted", entranceIP, "", s.natted},
 		{"proxied", entranceName, "http://" + squidAddress, s.proxied},
 	} {
-		t.Log("a site on " + way.name)
+		t.Log("a site on " + setupCase.name)
 		start := func(name, key string) *plantProxy {
-			return s.startSite(&plantProxy{plant: way.at, name: name, moreEnv: harness.WithProxy(nil, way.proxy)},
-				"region: plant, entrance: "+way.entrance+", join: {key: {file: "+key+".key}}")
+			return s.startSite(&plantProxy{plant: setupCase.at, name: name, moreEnv: harness.WithProxy(nil, setupCase.proxy)},
+				"region: plant, entrance: "+setupCase.entrance+", join: {key: {file: "+key+".key}}")
 		}
-		refused := start(way.name+"-refused", "inner")
+		refused := start(setupCase.name+"-refused", "inner")
 		harness.Eventually(t, harness.DoneWithin, "the join is refused because --cidr does not match the NAT's outer address", func() error {
 			return harness.Contains(refused.out.String(), "source_cidrs: "+outerAddress+" is in none of")
 		})
 		refused.ends(syscall.SIGKILL)
 
-		site := start(way.name, "outer")
-		s.offersHTTP("plant", way.name, way.at)
-		s.isServedBy("plant", way.name)
-		s.servesGateways(way.at, way.name, i == 0)
+		site := start(setupCase.name, "outer")
+		s.offersHTTP("plant", setupCase.name, setupCase.at)
+		s.isServedBy("plant", setupCase.name)
+		s.servesGateways(setupCase.at, setupCase.name, i == 0)
 		site.ends(syscall.SIGTERM)
-		s.Run("delete", "node", way.name)
+		s.Run("delete", "node", setupCase.name)
 	}
 	s.isServedBy("direct", "direct") // still with its node.yaml from 0.3
 	s.VerifiesAuditLog()

@@ -46,7 +46,7 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	admin := m.Administrator(t)
 	writes := &writer{client: admin, addresses: []string{m.Regions[0].API, m.Regions[1].API, m.Regions[2].API}}
 
-	isWhole := func(engine string) {
+	checkIntact := func(engine string) {
 		t.Helper()
 		if out := m.Run("status"); !strings.Contains(out, engine) {
 			t.Errorf("status output does not contain %q:\n%s", engine, out)
@@ -64,7 +64,7 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	members, client, config := startEtcd(t, program)
 
 	movesToEngine(m, config, writes)
-	isWhole("3 of 3 members of etcd answer")
+	checkIntact("3 of 3 members of etcd answer")
 	revokesWhileEtcdIsFull(m, client)
 	replacesLeaderWhoseDiskHangs(t, m)
 
@@ -76,10 +76,10 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	ana.IsServed(m.In("eu-west"))
 	writes.writesMore(t)
 	stop()
-	isWhole("2 of 3 members of etcd answer")
+	checkIntact("2 of 3 members of etcd answer")
 
 	movesToEngine(m, "", writes)
-	isWhole("3 of 3 control nodes vote")
+	checkIntact("3 of 3 control nodes vote")
 	m.VerifiesAuditLog()
 }
 

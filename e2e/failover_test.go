@@ -163,13 +163,13 @@ type writer struct {
 	client    *profile.Client
 	addresses []string
 
-	mu      sync.Mutex
-	next    int
-	revoked []string
-	applied []string
-	begun   []time.Time // when acknowledged writes began
-	done    []time.Time // when the same writes were acknowledged
-	odd     []error     // errors that a leader change does not explain
+	mu             sync.Mutex
+	next           int
+	revoked        []string
+	applied        []string
+	begun          []time.Time // when acknowledged writes began
+	done           []time.Time // when the same writes were acknowledged
+	unexpectedErrs []error     // errors that a leader change does not explain
 }
 
 // write makes one write, trying each control node once, and reports whether it was acknowledged. An
@@ -185,7 +185,7 @@ func (w *writer) write(ctx context.Context, call profile.Func) bool {
 		case err == nil:
 			w.begun, w.done = append(w.begun, began), append(w.done, time.Now())
 		case !fault.Is(err, fault.Unavailable) && !fault.Is(err, fault.Conflict) && ctx.Err() == nil:
-			w.odd = append(w.odd, err)
+			w.unexpectedErrs = append(w.unexpectedErrs, err)
 		}
 		w.mu.Unlock()
 		if err == nil {
@@ -266,7 +266,7 @@ func (w *writer) firstAfter(at time.Time) time.Time {
 // check verifies that every acknowledged write exists in the mesh.
 func (w *writer) check(t *testing.T) {
 	t.Helper()
-	for _, err := range w.odd {
+	for _, err := range w.unexpectedErrs {
 		t.Errorf("a write failed with an error unrelated to leadership: %v", err)
 	}
 

@@ -41,7 +41,7 @@ var scenarios = []scenario{
 	{"the leader is killed", 0,
 		func(tr *traffic, lasts time.Duration) { tr.restarts(lasts, tr.cluster.leads()) }},
 	{"a follower is killed", 0,
-		func(tr *traffic, lasts time.Duration) { tr.restarts(lasts, tr.cluster.follows()[0]) }},
+		func(tr *traffic, lasts time.Duration) { tr.restarts(lasts, tr.cluster.followers()[0]) }},
 	{"all are killed at once", short, func(tr *traffic,
 		_ time.Duration) {
 		tr.restarts(0, tr.cluster.servers...)
@@ -67,51 +67,53 @@ var scenarios = []scenario{
 	{"a region is cut off", short, func(tr *traffic, lasts time.Duration) {
 		tr.breaks(lasts, hosts.Cut("ap", "eu"), hosts.Cut("ap", "us"))
 	}},
-	{"a region that is cut off refuses a user", short, (*traffic).refusesAlone},
+	{"a region that is cut off refuses a user", short, (*traffic).blocksUserWithoutLeader},
 	{"no region reaches the applications of others", short, (*traffic).crossesRegions},
 	{"packets are lost", 0,
 		func(tr *traffic, lasts time.Duration) { tr.breaks(lasts, hosts.Lose("*", "*", 0.1)) }},
 	{"a proxy is put back to an old copy", 0,
-		func(tr *traffic, lasts time.Duration) { tr.putsBack(lasts, tr.cluster.named("px-us")) }},
+		func(tr *traffic, lasts time.Duration) { tr.restoresOldDataDir(lasts, tr.cluster.named("px-us")) }},
 	{"a follower is put back to an old copy", 0,
-		func(tr *traffic, lasts time.Duration) { tr.putsBack(lasts, tr.cluster.follows()[0]) }},
+		func(tr *traffic, lasts time.Duration) { tr.restoresOldDataDir(lasts, tr.cluster.followers()[0]) }},
 	{"the leader is put back to an old copy", 0,
-		func(tr *traffic, lasts time.Duration) { tr.putsBack(lasts, tr.cluster.leads()) }},
-	{"a control node forgets while another is away", short, (*traffic).forgets},
-	{"a control node moves", 0, func(tr *traffic, _ time.Duration) { tr.moves(tr.cluster.follows()[0]) }},
-	{"all nodes move", short, func(tr *traffic, _ time.Duration) { tr.moves(tr.cluster.servers...) }},
+		func(tr *traffic, lasts time.Duration) { tr.restoresOldDataDir(lasts, tr.cluster.leads()) }},
+	{"a control node forgets while another is away", short, (*traffic).restoresFollowerWhileLeaderIsDown},
+	{"a control node moves", 0, func(tr *traffic, _ time.Duration) { tr.changesAddresses(tr.cluster.followers()[0]) }},
+	{"all nodes move", short, func(tr *traffic, _ time.Duration) { tr.changesAddresses(tr.cluster.servers...) }},
 	{"a proxy's data directory is used twice", short,
-		func(tr *traffic, lasts time.Duration) { tr.copies(lasts, tr.cluster.named("px-us")) }},
+		func(tr *traffic, lasts time.Duration) { tr.runsClone(lasts, tr.cluster.named("px-us")) }},
 	{"a control node's data directory is used twice", 0,
-		func(tr *traffic, lasts time.Duration) { tr.copies(lasts, tr.cluster.follows()[0]) }},
+		func(tr *traffic, lasts time.Duration) { tr.runsClone(lasts, tr.cluster.followers()[0]) }},
 	{"a proxy's disk is full", 0, func(tr *traffic,
 		lasts time.Duration) {
-		tr.fills(lasts, tr.cluster.named("px-us"))
+		tr.fillsDisk(lasts, tr.cluster.named("px-us"))
 	}},
 	{"an aggregator's disk is full", 0,
-		func(tr *traffic, lasts time.Duration) { tr.fills(lasts, tr.cluster.named("log-us")) }},
+		func(tr *traffic, lasts time.Duration) { tr.fillsDisk(lasts, tr.cluster.named("log-us")) }},
 	{"a proxy's clock is ten minutes ahead", 0,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 10*time.Minute, tr.cluster.named("px-us")) }},
+		func(tr *traffic, lasts time.Duration) {
+			tr.skewsClock(lasts, 10*time.Minute, tr.cluster.named("px-us"))
+		}},
 	{"a follower's clock is three hours behind", 0,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, -3*time.Hour, tr.cluster.follows()[0]) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, -3*time.Hour, tr.cluster.followers()[0]) }},
 	{"the leader's clock is three hours ahead", 0,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 3*time.Hour, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, 3*time.Hour, tr.cluster.leads()) }},
 	{"the leader's disk is full", 0, func(tr *traffic,
 		lasts time.Duration) {
-		tr.fills(lasts, tr.cluster.leads())
+		tr.fillsDisk(lasts, tr.cluster.leads())
 	}},
 	{"the leader's disk hangs", lasting,
 		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.leads(), "") }},
 	{"the leader's spool hangs", lasting,
 		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.leads(), "spool") }},
 	{"a follower's disk hangs", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.follows()[0], "") }},
+		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.followers()[0], "") }},
 	{"an aggregator's disk hangs", lasting,
 		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.named("log-us"), "") }},
 	{"the leader stops while its disk hangs", lasting,
 		func(tr *traffic, _ time.Duration) { tr.stopsWhileHanging(tr.cluster.leads()) }},
 	{"the leader's clock steps 45 days ahead", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 45*day, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, 45*day, tr.cluster.leads()) }},
 	{"the leader vanishes", lasting,
 		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, tr.cluster.leads().name) }},
 	{"a region vanishes", lasting,
@@ -125,19 +127,19 @@ var scenariosWithOne = []scenario{
 	{"the only control node's disk hangs", short | lasting,
 		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.leads(), "") }},
 	{"the only control node's disk is slow", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.crawls(lasts, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.slowsDisk(lasts, tr.cluster.leads()) }},
 	{"a proxy's disk hangs", lasting,
 		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.named("px-us"), "") }},
 	{"the only control node's clock steps a day ahead", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, day, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, day, tr.cluster.leads()) }},
 	{"the only control node's clock steps 45 days ahead", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 45*day, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, 45*day, tr.cluster.leads()) }},
 	{"the only control node's clock steps 400 days ahead", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 400*day, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, 400*day, tr.cluster.leads()) }},
 	{"the only control node's clock steps a day back", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, -day, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, -day, tr.cluster.leads()) }},
 	{"a proxy's clock steps a day ahead", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, day, tr.cluster.named("px-us")) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, day, tr.cluster.named("px-us")) }},
 	{"the only control node vanishes", short | lasting,
 		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, "ctl-eu") }},
 	{"a region's only proxy vanishes", lasting,
@@ -154,13 +156,13 @@ var scenariosWithOne = []scenario{
 	{"the only control node is paused", 0,
 		func(tr *traffic, lasts time.Duration) { tr.pauses(lasts, tr.cluster.leads()) }},
 	{"the only control node's disk is full", 0,
-		func(tr *traffic, lasts time.Duration) { tr.fills(lasts, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.fillsDisk(lasts, tr.cluster.leads()) }},
 	{"packets to the only control node are lost", 0,
 		func(tr *traffic, lasts time.Duration) { tr.breaks(lasts, hosts.Lose("ctl-eu", "*", 0.1)) }},
 }
 
 // followers returns the control nodes that are not the leader.
-func (w *wideCluster) follows() []*server {
+func (w *wideCluster) followers() []*server {
 	leader := w.leads()
 	var out []*server
 	for _, s := range w.controls() {
@@ -218,7 +220,7 @@ func (tr *traffic) vanishes(long time.Duration, places ...string) {
 
 // blocksUserWithoutLeader blocks a user through a proxy in a region that cannot reach a leader. The block
 // must take effect in that region at once, and everywhere once the region reconnects.
-func (tr *traffic) refusesAlone(time.Duration) {
+func (tr *traffic) blocksUserWithoutLeader(time.Duration) {
 	w := tr.cluster
 	w.T.Helper()
 	proxy, control := w.named("px-us"), w.named("ctl-us")
@@ -277,11 +279,11 @@ func (tr *traffic) crossesRegions(time.Duration) {
 
 // copyDataDir stops a node, copies its data directory as a disk snapshot would, and restarts the node. It
 // returns the path of the copy.
-func (s *server) copied() string {
+func (s *server) copyDataDir() string {
 	s.cluster.T.Helper()
 	s.stop()
 	to := filepath.Join(s.cluster.T.TempDir(), s.name)
-	s.cluster.files("cp", "-a", s.data, to)
+	s.cluster.runFileCommand("cp", "-a", s.data, to)
 	s.starts()
 	s.isReady()
 	return to
@@ -290,19 +292,19 @@ func (s *server) copied() string {
 // putBack replaces the data directory of a node that is not running.
 func (s *server) putBack(copied string) {
 	s.cluster.T.Helper()
-	s.cluster.files("rm", "-rf", s.data)
-	s.cluster.files("mv", copied, s.data)
+	s.cluster.runFileCommand("rm", "-rf", s.data)
+	s.cluster.runFileCommand("mv", copied, s.data)
 }
 
-func (w *wideCluster) files(name string, args ...string) {
+func (w *wideCluster) runFileCommand(name string, args ...string) {
 	w.T.Helper()
 	if out, err := exec.Command(name, args...).CombinedOutput(); err != nil {
 		w.T.Fatalf("%s %v: %v: %s", name, args, err, out)
 	}
 }
 
-func (tr *traffic) putsBack(after time.Duration, s *server) {
-	old := s.copied()
+func (tr *traffic) restoresOldDataDir(after time.Duration, s *server) {
+	old := s.copyDataDir()
 	lasts(after)
 	s.stop() // A clean stop delivers the node's audit records. Records that no aggregator has would be lost with the disk.
 	s.putBack(old)
@@ -312,34 +314,34 @@ func (tr *traffic) putsBack(after time.Duration, s *server) {
 // restoresFollowerWhileLeaderIsDown restores a follower from an old copy while the leader, the only other
 // node with the latest commit, is down. The third control node missed that commit, so the two running nodes
 // form a majority that has never seen it.
-func (tr *traffic) forgets(time.Duration) {
+func (tr *traffic) restoresFollowerWhileLeaderIsDown(time.Duration) {
 	w := tr.cluster
 	w.T.Helper()
-	reports, others := w.leads(), w.follows()
-	forgets, away := others[0], others[1]
-	old := forgets.copied()
+	leader, others := w.leads(), w.followers()
+	restored, away := others[0], others[1]
+	old := restored.copyDataDir()
 
 	away.stop()
-	u := tr.signsIn(reports)
+	u := tr.signsIn(leader)
 	harness.Eventually(w.T, harness.DoneWithin, u.name+" is blocked on every node that lives",
 		func() error { return tr.blocksWhereAlive(u) })
 
-	reports.kill()
-	forgets.stop() // stop cleanly to deliver the audit records, as in restoresOldDataDir
-	forgets.putBack(old)
-	forgets.starts()
+	leader.kill()
+	restored.stop() // stop cleanly to deliver the audit records, as in restoresOldDataDir
+	restored.putBack(old)
+	restored.starts()
 	away.starts()
 
 	for range 5 {
 		lasts(time.Second)
 		tr.refusesBlocked()
 	}
-	reports.starts()
+	leader.starts()
 }
 
 // changesAddresses stops nodes and gives them new IP addresses, as a new DHCP lease or another machine
 // would. It updates the files that name an old address, as docs/runbooks/changed-address.md describes.
-func (tr *traffic) moves(nodes ...*server) {
+func (tr *traffic) changesAddresses(nodes ...*server) {
 	w := tr.cluster
 	for _, s := range nodes {
 		s.stop()
@@ -376,14 +378,14 @@ func (tr *traffic) moves(nodes ...*server) {
 }
 
 // runsClone runs a second machine with a copy of a node's data directory.
-func (tr *traffic) copies(long time.Duration, s *server) {
+func (tr *traffic) runsClone(long time.Duration, s *server) {
 	w := tr.cluster
 	w.T.Helper()
 	second := &server{name: s.name, region: s.region, roles: s.roles, cluster: w, host: w.network.Host("spare"),
 		out: &harness.Output{}, data: filepath.Join(w.T.TempDir(), "copy")}
 
 	_ = s.cmd.Process.Signal(syscall.SIGSTOP) // pause the node so that the copy is consistent, like a snapshot
-	w.files("cp", "-a", s.data, second.data)
+	w.runFileCommand("cp", "-a", s.data, second.data)
 	_ = s.cmd.Process.Signal(syscall.SIGCONT)
 	second.launch("--data-dir", second.data)
 	defer func() {
@@ -401,22 +403,22 @@ func (tr *traffic) copies(long time.Duration, s *server) {
 }
 
 // fillsDisk moves a node's data directory to a small tmpfs and fills that file system.
-func (tr *traffic) fills(long time.Duration, s *server) {
+func (tr *traffic) fillsDisk(long time.Duration, s *server) {
 	w := tr.cluster
 	w.T.Helper()
 	s.stop()
 	kept := s.data + ".kept"
-	w.files("mv", s.data, kept)
-	w.files("mkdir", "-m", "0700", s.data)
-	w.files("mount", "-t", "tmpfs", "-o", "size=96m,mode=0700", "iapmesh-e2e", s.data)
+	w.runFileCommand("mv", s.data, kept)
+	w.runFileCommand("mkdir", "-m", "0700", s.data)
+	w.runFileCommand("mount", "-t", "tmpfs", "-o", "size=96m,mode=0700", "iapmesh-e2e", s.data)
 	mounted := true
 	defer func() {
 		if mounted { // still mounted only if the test has failed
 			s.kill()
-			w.files("umount", s.data)
+			w.runFileCommand("umount", s.data)
 		}
 	}()
-	w.files("cp", "-a", kept+"/.", s.data)
+	w.runFileCommand("cp", "-a", kept+"/.", s.data)
 	s.starts()
 	s.isReady()
 
@@ -435,11 +437,11 @@ func (tr *traffic) fills(long time.Duration, s *server) {
 	s.isReady()
 
 	s.stop()
-	w.files("rm", "-rf", kept)
-	w.files("cp", "-a", s.data, kept)
-	w.files("umount", s.data)
+	w.runFileCommand("rm", "-rf", kept)
+	w.runFileCommand("cp", "-a", s.data, kept)
+	w.runFileCommand("umount", s.data)
 	mounted = false
-	w.files("rmdir", s.data)
-	w.files("mv", kept, s.data)
+	w.runFileCommand("rmdir", s.data)
+	w.runFileCommand("mv", kept, s.data)
 	s.starts()
 }

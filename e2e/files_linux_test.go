@@ -21,8 +21,8 @@ import (
 // How much a node's memory may grow, in bytes, while it forwards a large file, and for each file that waits
 // for a slow user or application.
 const (
-	forLargeFile = 30 << 20
-	forSlowFile  = 1 << 20
+	largeFileMemoryLimit = 30 << 20
+	slowFileMemoryLimit  = 1 << 20
 )
 
 // TestLargeFiles uploads and downloads files through a node. The node's memory must not grow with the file
@@ -35,7 +35,7 @@ func TestLargeFiles(t *testing.T) {
 	}
 
 	m := harness.StartMesh(t)
-	s := &fileStory{t: t, goOn: make(chan struct{})}
+	s := &fileStory{t: t, resume: make(chan struct{})}
 	in := m.In("us-east") // avoid the first node, which also collects audit records
 	applications, routes := map[string]string{}, ""
 	for _, scheme := range []string{"http", "h2c"} {
@@ -74,18 +74,18 @@ func TestLargeFiles(t *testing.T) {
 			up, down := s.passes(c, at, size)
 			took := peakMemory(t, in.PID) - before
 			t.Logf("%.0f MB/s up, %.0f MB/s down, %d MB of memory", up, down, took>>20)
-			if took > forLargeFile {
-				t.Errorf("peak memory grew by %v bytes for a large file, want at most %v", took, forLargeFile)
+			if took > largeFileMemoryLimit {
+				t.Errorf("peak memory grew by %v bytes for a large file, want at most %v", took, largeFileMemoryLimit)
 			}
 
 			const n = 20
 			before = resetPeak(t, in.PID)
-			s.waits(c, at, n)
+			s.stallsTransfers(c, at, n)
 			took = peakMemory(t, in.PID) - before
 			t.Logf("%d stalled transfers: %d MB of memory", 2*n, took>>20)
-			if took > forLargeFile+2*n*forSlowFile {
+			if took > largeFileMemoryLimit+2*n*slowFileMemoryLimit {
 				t.Errorf("peak memory grew by %v bytes with stalled transfers, want at most %v plus %v per transfer",
-					took, forLargeFile, forSlowFile)
+					took, largeFileMemoryLimit, slowFileMemoryLimit)
 			}
 		})
 	}
@@ -102,16 +102,16 @@ func resetPeak(t *testing.T, pid int) int {
 
 // fileStory is both the file application and its clients.
 type fileStory struct {
-	t     *testing.T
-	moved atomic.Int64  // bytes that users and the application have sent
-	goOn  chan struct{} // closed to let the stalled transfers continue
+	t      *testing.T
+	moved  atomic.Int64  // bytes that users and the application have sent
+	resume chan struct{} // closed to let the stalled transfers continue
 }
 
 // ServeHTTP answers a PUT with the file's checksum, and a GET with a file.
 func (s *fileStory) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if r.Method == http.MethodPut {
 		if r.FormValue("wait") != "" {
-			<-s.goOn
+			<-s.resume
 		}
 		fmt.Fprint(w, checksum(r.Body))
 		return
@@ -211,16 +211,16 @@ func (s *fileStory) passes(c *http.Client, url string, size int) (up, down float
 
 // stallsTransfers starts n downloads that the clients do not read, and n uploads that the application does
 // not read. Once no more bytes move, it lets all of them finish.
-func (s *fileStory) waits(c *http.Client, url string, n int) {
+func (s *fileStory) stallsTransfers(c *http.Client, url string, n int) {
 	s.t.Helper()
 	const size = 12 << 20 // larger than all buffers along the path
 	want := checksum(s.file(size))
-	s.goOn = make(chan struct{})
+	s.resume = make(chan struct{})
 
 	var all sync.WaitGroup
 	for range n {
 		all.Go(func() {
-			if got := s.gets(c, url, size, s.goOn); got != want {
+			if got := s.gets(c, url, size, s.resume); got != want {
 				s.t.Errorf("slow download has %s, want %s", got, want)
 			}
 		})
@@ -231,7 +231,7 @@ func (s *fileStory) waits(c *http.Client, url string, n int) {
 		})
 	}
 	defer all.Wait()
-	defer close(s.goOn)
+	defer close(s.resume)
 
 	last, still := int64(0), 0
 	harness.Eventually(s.t, harness.DoneWithin, "all transfers have stalled", func() error {

@@ -129,7 +129,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 
 // slowsDisk makes each fsync of a node take seconds, as on an overloaded machine. The node must keep
 // running.
-func (tr *traffic) crawls(long time.Duration, s *server) {
+func (tr *traffic) slowsDisk(long time.Duration, s *server) {
 	t := tr.cluster.T
 	t.Helper()
 	defer delaySyncs(t, s.cmd.Process.Pid, 7*time.Second)()

@@ -114,19 +114,19 @@ func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 
 	w.network.Delay = w.delay
 	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
-	carried := make(chan struct{})
+	networkDone := make(chan struct{})
 	go func() {
-		defer close(carried)
+		defer close(networkDone)
 		_ = w.network.Run(ctx)
 	}()
 	t.Cleanup(func() {
 		stop()
-		<-carried
+		<-networkDone
 	})
 
 	w.Start = w.network.Host("office").Start
 	w.serveApplications()
-	w.found()
+	w.bootstrap()
 	return w
 }
 
@@ -181,7 +181,7 @@ func (w *wideCluster) serve(
 }
 
 // bootstrap creates the mesh, joins all nodes, and applies the configuration.
-func (w *wideCluster) found() {
+func (w *wideCluster) bootstrap() {
 	w.T.Helper()
 	cert, key, err := w.ca.WriteLeaf(filepath.Join(w.Dir, "ca"), "users", appHost, signInHost)
 	if err != nil {

@@ -30,7 +30,7 @@ func TestHTTP2Conformance(t *testing.T) {
 	if _, err := os.Stat(program); err != nil {
 		harness.Lacks(t, "h2spec: make check builds it")
 	}
-	named, err := os.ReadFile("../docs/protocols.md")
+	protocolsPage, err := os.ReadFile("../docs/protocols.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -54,15 +54,15 @@ func TestHTTP2Conformance(t *testing.T) {
 	}
 	m.Run("apply", "-f", file, "--wait")
 
-	var ofNode, ofServer []string
+	var nodeFailures, goServerFailures []string
 	var both sync.WaitGroup
-	both.Go(func() { ofNode = h2spec(t, program, in.Proxy) })
-	both.Go(func() { ofServer = h2spec(t, program, plain.Listener.Addr().String()) })
+	both.Go(func() { nodeFailures = h2spec(t, program, in.Proxy) })
+	both.Go(func() { goServerFailures = h2spec(t, program, plain.Listener.Addr().String()) })
 	both.Wait()
 
-	for _, failed := range ofNode {
+	for _, failed := range nodeFailures {
 		id, _, _ := strings.Cut(failed, " ")
-		if strings.Contains(string(named), "\n- "+failed+"\n") && slices.Contains(ofServer, failed) {
+		if strings.Contains(string(protocolsPage), "\n- "+failed+"\n") && slices.Contains(goServerFailures, failed) {
 			continue
 		}
 		// Retry with a longer timeout, because this machine may have been too slow.

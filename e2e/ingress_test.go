@@ -68,7 +68,7 @@ func TestIngressInterop(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	all := t // the ingresses must outlive their subtests
+	parentT := t // the ingresses must outlive their subtests
 	ingresses := map[string]harness.Region{}
 	type example struct {
 		name          string
@@ -129,7 +129,7 @@ func TestIngressInterop(t *testing.T) {
 			for _, arg := range tc.args {
 				args = append(args, here.Replace(arg))
 			}
-			harness.StartProcess(all, m, "env", args...)
+			harness.StartProcess(parentT, m, "env", args...)
 
 			ana := m.Person("ana")
 			harness.Eventually(t, harness.ReadyWithin, tc.name+" answers", func() error {
@@ -168,7 +168,7 @@ func TestIngressInterop(t *testing.T) {
 			}
 			isRenewed(ana, in)
 			hasATokenForPrograms(ana, in)
-			cannotSpeakForOthers(ana, in)
+			cannotSpoofHeaders(ana, in)
 
 			var own struct{ SID string }
 			if err := json.Unmarshal(ana.Asks(in, m.Hosts.Echo, "/.iapmesh/user", http.StatusOK).Body, &own); err != nil {
@@ -268,7 +268,7 @@ func hasATokenForPrograms(p *harness.Person, in harness.Region) {
 }
 
 // cannotSpoofHeaders tries to mislead the ingress, the node and the application with forged headers.
-func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
+func cannotSpoofHeaders(p *harness.Person, in harness.Region) {
 	p.T.Helper()
 	a, _ := sendsRequest(p, in, http.MethodPost, "", "/hello", make([]byte, 300_000), http.Header{
 		"X-Iapmesh-Jwt-Assertion": {"forged", "forged"}, "Proxy-Authorization": {"Basic YTpi"},

@@ -212,7 +212,7 @@ func forwardOutOfCluster(k *harness.KubeCluster, address string) {
 	}); err != nil {
 		k.T.Fatal(err)
 	}
-	joinAll(k.T, l, func() (net.Conn, error) { return net.Dial("tcp", address) })
+	forwardConnections(k.T, l, func() (net.Conn, error) { return net.Dial("tcp", address) })
 }
 
 // forwardIntoCluster returns a loopback address in the test's network that forwards to an address on the
@@ -223,7 +223,7 @@ func forwardIntoCluster(k *harness.KubeCluster, address string) string {
 	if err != nil {
 		k.T.Fatal(err)
 	}
-	joinAll(k.T, l, func() (conn net.Conn, err error) {
+	forwardConnections(k.T, l, func() (conn net.Conn, err error) {
 		err = k.InNetwork(func() (err error) {
 			conn, err = net.Dial("tcp", address)
 			return err
@@ -235,7 +235,7 @@ func forwardIntoCluster(k *harness.KubeCluster, address string) string {
 
 // forwardConnections forwards each connection that l accepts to a new connection from dial, until the test
 // ends.
-func joinAll(t *testing.T, l net.Listener, dial func() (net.Conn, error)) {
+func forwardConnections(t *testing.T, l net.Listener, dial func() (net.Conn, error)) {
 	t.Cleanup(func() { _ = l.Close() })
 	pass := func(to, from net.Conn) {
 		_, _ = io.Copy(to, from) // close on EOF and on errors alike

@@ -79,7 +79,7 @@ func (w *wideCluster) delay(from, to string) time.Duration {
 
 // placesOrder sends an order from eu to the application in us, and checks that it succeeds and arrives
 // exactly once.
-func (w *wideCluster) places(u *user, o *order) {
+func (w *wideCluster) placesOrder(u *user, o *order) {
 	id, body := rand.Text(), strings.Repeat("x", o.size)
 	w.orders.byID.Store(id, o)
 
@@ -121,7 +121,7 @@ func (w *wideCluster) places(u *user, o *order) {
 func (w *wideCluster) placesEachKind(u *user) {
 	var all sync.WaitGroup
 	for _, o := range ordersOfEachKind() {
-		all.Go(func() { w.places(u, o) })
+		all.Go(func() { w.placesOrder(u, o) })
 	}
 	all.Wait()
 }
@@ -235,7 +235,7 @@ func (tr *traffic) waitsThroughOutage(time.Duration) {
 
 	for _, o := range append(ordersOfEachKind(), ordersOfEachKind()...) {
 		o.release = release
-		waiting.Go(func() { w.places(u, o) })
+		waiting.Go(func() { w.placesOrder(u, o) })
 		w.awaitsArrival(o)
 		lasts(500 * time.Millisecond)
 	}

@@ -91,7 +91,7 @@ func (l *load) reconnect() {
 
 // awaitRound waits until each visitor has completed a full round of requests. It stops the test if a
 // request has failed.
-func (l *load) goesOn() {
+func (l *load) awaitRound() {
 	t := l.mesh.T
 	t.Helper()
 	before := make([]int64, len(l.visitors))

@@ -191,7 +191,7 @@ func (s *mysqlStory) logsInWithoutTLS() {
 
 // runsEndless starts a client with endlessSQL and returns once the statement is running. The returned
 // function sends a line to the script's input, so that the script can continue.
-func (s *mysqlStory) runsEndless(program, then string) (cmd *exec.Cmd, goOn func(), out *harness.Output) {
+func (s *mysqlStory) runsEndless(program, then string) (cmd *exec.Cmd, resume func(), out *harness.Output) {
 	s.t.Helper()
 	cmd, out = s.ana.command(databaseHost, "set -m; "+program+" -u reader -e '"+endlessSQL+"' & "+then+" wait"), &harness.Output{}
 	cmd.Stdout, cmd.Stderr = out, out

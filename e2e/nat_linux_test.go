@@ -57,7 +57,7 @@ func startPlant(t *testing.T, m *harness.DevMesh) *plant {
 		nft 'table ip t { chain out { type nat hook postrouting priority 100; oif wan masquerade random; }
 			chain in { type filter hook input priority 0; policy drop; }
 			chain pass { type filter hook forward priority 0; policy drop; }; }'`, machine))
-	p.forgets("")
+	p.dropsConnections("")
 
 	var ports, addresses []string
 	for _, r := range p.Regions {
@@ -124,7 +124,7 @@ func (p *plant) on(h *hosts.Host, script string) string {
 
 // dropsConnections makes the router silently drop all packets of existing connections. If rule is not
 // empty, that nftables rule is evaluated first.
-func (p *plant) forgets(rule string) {
+func (p *plant) dropsConnections(rule string) {
 	p.t.Helper()
 	p.generation++
 	p.on(p.router, fmt.Sprintf(`nft 'flush chain ip t pass; table ip t { chain pass {

@@ -103,7 +103,7 @@ func (p *plant) reaches(file string) string {
 		p.t.Fatal(err)
 	}
 	address := string(regexp.MustCompile(`127\.0\.0\.1:\d+`).Find(text))
-	joinAll(p.t, p.listenAt(address), func() (net.Conn, error) { return net.Dial("tcp", address) })
+	forwardConnections(p.t, p.listenAt(address), func() (net.Conn, error) { return net.Dial("tcp", address) })
 	return string(text)
 }
 

@@ -38,7 +38,7 @@ func (p *plant) needsRelayIn(region string) {
 		p.Run("control", "transfer")
 	}
 
-	p.forgets("tcp dport " + port + " reject with tcp reset")
+	p.dropsConnections("tcp dport " + port + " reject with tcp reset")
 	p.proxies[0].starts()
 	started := time.Now()
 	harness.Eventually(p.t, harness.DoneWithin, region+" needs a relay", func() error {

@@ -89,15 +89,15 @@ func TestBehindNATSoak(t *testing.T) {
 	s.keepsAReaderWhoPauses()
 
 	t.Log("the NAT resets all connections")
-	s.forgets(fmt.Sprintf("ct mark != %d meta l4proto tcp reject with tcp reset", s.generation+1))
+	s.dropsConnections(fmt.Sprintf("ct mark != %d meta l4proto tcp reject with tcp reset", s.generation+1))
 	s.servesAgain(30 * time.Second)
 
 	t.Log("the firewall blocks the plant's connections to one node")
 	_, port, _ := net.SplitHostPort(s.In("us-east").API)
-	s.forgets("tcp dport " + port + " drop")
+	s.dropsConnections("tcp dport " + port + " drop")
 	s.prints("none, it uses a relay", "describe", "node", "plant-2")
 	s.servesAgain(harness.DoneWithin)
-	s.forgets("")
+	s.dropsConnections("")
 	s.servesAgain(harness.DoneWithin)
 
 	t.Log("all nodes of the other regions restart")
@@ -355,7 +355,7 @@ func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*har
 		}
 	}
 
-	s.forgets("")
+	s.dropsConnections("")
 	dropped := time.Now()
 	var all sync.WaitGroup
 	for what, ended := range ends {

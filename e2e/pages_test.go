@@ -144,7 +144,7 @@ func (p *page) writes(name, text string) string {
 
 // evaluatesTo runs an async script in the page and checks that it returns want. The script can call
 // until(f), which polls f until it returns a truthy value.
-func (p *page) says(want, script string) {
+func (p *page) evaluatesTo(want, script string) {
 	p.t.Helper()
 	if got := p.script(`(async () => {
 	const until = async f => { for (;;) { const got = await f(); if (got) return got; await new Promise(r => setTimeout(r, 50)) } }
@@ -174,13 +174,13 @@ func usesJupyter(p *page) {
 	p.opens(p.conda("jupyterlab", "jupyter-lab"), "--allow-root", "--no-browser", "--port="+port(p.upstreams[0]),
 		"--ServerApp.allow_remote_access=True", "--IdentityProvider.token=", "--ServerApp.root_dir="+p.dir,
 		"--LabApp.expose_app_in_browser=True")
-	p.says("42", `const app = await until(() => window.jupyterapp)
+	p.evaluatesTo("42", `const app = await until(() => window.jupyterapp)
 	const kernel = await app.serviceManager.kernels.startNew({name: 'python3'})
 	return await new Promise(done => {
 		kernel.requestExecute({code: '6*7'}).onIOPub = m =>
 			m.header.msg_type == 'execute_result' && done(m.content.data['text/plain'])
 	})`)
-	p.says("found", `const terminal = await window.jupyterapp.serviceManager.terminals.startNew()
+	p.evaluatesTo("found", `const terminal = await window.jupyterapp.serviceManager.terminals.startNew()
 	let text = ''
 	terminal.messageReceived.connect((_, m) => text += m.content)
 	terminal.send({type: 'stdin', content: ['echo 4$((1+1))\r']})
@@ -191,7 +191,7 @@ func usesJupyter(p *page) {
 func usesNodeRED(p *page) {
 	program := filepath.Join(p.apps, "node_modules/node-red/red.js")
 	p.opens("node", program, "--userDir", p.dir, "--port", port(p.upstreams[0]), "--define", "uiHost=127.0.0.1")
-	p.says("42", `await until(() => window.RED?.comms && RED.nodes.version())
+	p.evaluatesTo("42", `await until(() => window.RED?.comms && RED.nodes.version())
 	const said = new Promise(done => RED.comms.subscribe('debug', (_, m) => done(m.msg)))
 	const answer = await fetch('flows', {method: 'POST', headers: {
 		'Content-Type': 'application/json', 'Node-RED-API-Version': 'v1', 'Node-RED-Deployment-Type': 'full',
@@ -218,7 +218,7 @@ func (p *page) opensPrometheus(args ...string) {
 // their assets and only the API is checked.
 func usesPrometheusAlone(p *page) {
 	p.opensPrometheus()
-	p.says("42", `const answer = await fetch('../api/v1/query?query=vector(6*7)')
+	p.evaluatesTo("42", `const answer = await fetch('../api/v1/query?query=vector(6*7)')
 	return (await answer.json()).data.result[0].value[1]`)
 }
 
@@ -232,7 +232,7 @@ func usesSocketIO(p *page) {
 	program := filepath.Join(p.apps, "chat.mjs")
 	harness.StartProcess(p.t, p.mesh, "node", program, port(p.upstreams[1]))
 	p.opens("node", program, port(p.upstreams[0]))
-	p.says("websocket", `const socket = io()
+	p.evaluatesTo("websocket", `const socket = io()
 	const upgraded = new Promise(done => socket.io.engine.on('upgrade', t => done(t.name)))
 	await socket.emitWithAck('say', 'hello')
 	return await upgraded`)
@@ -250,7 +250,7 @@ import.meta.hot.accept('./text.js', changed => show(changed.default))`)
 		"--port", port(p.upstreams[0]), "--strictPort")
 	p.reads("before")
 
-	p.says("", `window.opened = 'once'; return ''`)
+	p.evaluatesTo("", `window.opened = 'once'; return ''`)
 	harness.Eventually(p.t, pageWithin, "the page changes with the file", func() error {
 		p.writes("text.js", `export default 'after'`) // rewrite on every attempt, in case the page is not yet listening for updates
 		if got := p.script("document.body.textContent"); got != "after" {
@@ -258,5 +258,5 @@ import.meta.hot.accept('./text.js', changed => show(changed.default))`)
 		}
 		return nil
 	})
-	p.says("once", `return window.opened`) // the page was updated without a reload
+	p.evaluatesTo("once", `return window.opened`) // the page was updated without a reload
 }

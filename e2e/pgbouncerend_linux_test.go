@@ -31,7 +31,7 @@ type poolerStory struct {
 	clients []*pgx.Conn
 }
 
-func TestPgBouncer(t *testing.T) {
+func TestPgBouncerStatementsStopWhenConnectionEnds(t *testing.T) {
 	t.Parallel()
 	s := &poolerStory{postgresStory: startPostgresStory(t, debianPostgres(t))}
 	s.sql("CREATE TABLE too_late (n int); GRANT ALL ON too_late TO owner")

@@ -33,7 +33,7 @@ func TestPostgres(t *testing.T) {
 	s.isCheckedByDoctor()
 	s.servesTools()
 	s.servesPgx()
-	s.cancelsWhatIsHeld()
+	s.cancelsPartlySentStatements()
 	s.isEndedByAnAdministrator()
 	s.endsStatements()
 }
@@ -70,7 +70,7 @@ END`, "7")
 			s.choosesTheRole()
 			s.servesTools()
 			s.servesPgx()
-			s.cancelsWhatIsHeld()
+			s.cancelsPartlySentStatements()
 			s.endsStatements()
 		})
 	}
@@ -190,7 +190,7 @@ func (s *postgresStory) servesPgx() {
 		s.connects(to + " user=owner host=::1") // the CLI must hold ::1 too, so that nobody else can listen there
 	}
 
-	fails := func(code string, err error) {
+	wantSQLState := func(code string, err error) {
 		s.t.Helper()
 		var got *pgconn.PgError
 		if errors.As(err, &got); got == nil && (err != nil || code != "") || got != nil && got.Code != code {
@@ -199,28 +199,28 @@ func (s *postgresStory) servesPgx() {
 	}
 
 	_, err := conn.Exec(ctx, "CREATE TABLE pgx (n int UNIQUE, late int UNIQUE DEFERRABLE INITIALLY DEFERRED); LISTEN news")
-	fails("", err)
+	wantSQLState("", err)
 	_, err = conn.CopyFrom(ctx, pgx.Identifier{"pgx"}, []string{"n", "late"}, pgx.CopyFromRows([][]any{{1, 1}, {2, 2}}))
-	fails("", err)
+	wantSQLState("", err)
 	_, err = conn.Exec(ctx, "SELECT $1::text::int", "top-secret")
-	fails("22P02", err)
+	wantSQLState("22P02", err)
 	_, err = conn.Exec(ctx, "INSERT INTO pgx (late) VALUES ($1)", 1)
-	fails("23505", err)
+	wantSQLState("23505", err)
 
 	var batch pgx.Batch
 	for _, sql := range []string{"UPDATE pgx SET n = n", "INSERT INTO pgx VALUES (1)", "DELETE FROM pgx"} {
 		batch.Queue(sql)
 	}
-	fails("23505", conn.SendBatch(ctx, &batch).Close())
+	wantSQLState("23505", conn.SendBatch(ctx, &batch).Close())
 
 	var rows pgx.Batch
 	for n := range 5 {
 		rows.Queue("INSERT INTO pgx (n) VALUES ($1 + 10)", n%4)
 	}
-	fails("23505", conn.SendBatch(ctx, &rows).Close())
+	wantSQLState("23505", conn.SendBatch(ctx, &rows).Close())
 
 	var length int
-	fails("", conn.QueryRow(ctx, "SELECT length($1::text)", strings.Repeat("x", 5<<20)).Scan(&length))
+	wantSQLState("", conn.QueryRow(ctx, "SELECT length($1::text)", strings.Repeat("x", 5<<20)).Scan(&length))
 	if length != 5<<20 {
 		s.t.Errorf("length of the 5 MiB parameter in the database = %d, want 5242880", length)
 	}
@@ -239,7 +239,7 @@ func (s *postgresStory) servesPgx() {
 	} {
 		raw.Send(m)
 	}
-	fails("", raw.Flush())
+	wantSQLState("", raw.Flush())
 
 	id := s.bob.hasRecorded(`error=22P02 event=result piece`, `command=COMMIT .*error=23505`,
 		`command=UPDATE 2 .*rows=2`, `error=23505 .*message=duplicate key.* sql=INSERT INTO pgx VALUES`,

@@ -45,7 +45,7 @@ func (r rawPostgres) answers(to []byte) string {
 
 // cancelsPartlySentStatements sends a cancel request while a statement is only partly sent. The database is
 // still waiting and ignores the request, so the mesh must cancel the statement itself.
-func (s *postgresStory) cancelsWhatIsHeld() {
+func (s *postgresStory) cancelsPartlySentStatements() {
 	s.t.Helper()
 	_, to := s.bob.listens()
 	conn := s.connects(to + " user=owner").PgConn()

@@ -50,7 +50,7 @@ func TestPowerCutLosesOnlyUnsyncedFiles(t *testing.T) {
 	})
 }
 
-func TestPowerCutsWithRaft(t *testing.T) {
+func TestPowerCutsLoseNothingAcknowledgedWithRaft(t *testing.T) {
 	t.Parallel()
 	if !harness.WithOwnDisks(t) {
 		return
@@ -65,7 +65,7 @@ func TestPowerCutsWithRaft(t *testing.T) {
 	s.recoversLastCommit()
 }
 
-func TestPowerCutWithEtcd(t *testing.T) {
+func TestPowerCutKeepsCommittedBlockWithEtcd(t *testing.T) {
 	t.Parallel()
 	binary := program(t, "etcd", "debian")
 	if !harness.WithOwnDisks(t) {

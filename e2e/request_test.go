@@ -17,7 +17,7 @@ func (b *checkedBrowser) asksForAccess() {
 	b.does("say why", chromedp.SendKeys("#reason", "<img src=x> the closing of the year"+kb.Enter))
 	b.checks("request-waits", "Your request is waiting for an approver", "1 hour")
 
-	bob := b.beside()
+	bob := b.opensAnotherBrowser()
 	bob.signsInAs("bob", west.URL(b.mesh.Hosts.SignIn, "/"))
 	bob.checks("portal-waiting", "Requests awaiting your review")
 	bob.clicks("ana@example.com requests billing")

@@ -14,7 +14,7 @@ import (
 // stay valid, and blocked users must stay blocked. The mesh has no features enabled, like one that an older
 // iapmesh dev created, and the restart must not enable any. Finally, killing iapmesh dev must also stop its
 // nodes.
-func TestDevRestart(t *testing.T) {
+func TestDevRestartKeepsSessionsAndRevocations(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMeshOf(t, harness.Binary(t), "--without-feature", strings.Join(feature.All().Explicit(), ","))
 	ana, bob := m.Person("ana"), m.Person("bob")

@@ -14,7 +14,7 @@ import (
 
 // Release 0.6 quarantines control nodes during a restore, while the current build keeps them. Each version
 // must be able to finish a restore that the other one started.
-func TestRestoreOnEtcdBesideOlderRelease(t *testing.T) {
+func TestRestoreOnEtcdWorksWithOlderControlNodes(t *testing.T) {
 	program, err := exec.LookPath("etcd")
 	if err != nil {
 		harness.Lacks(t, "etcd (Debian's package etcd-server)")

@@ -26,7 +26,7 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 	}
 
 	d := startWorkday(t)
-	d.employs("eve", "staff")
+	d.createsUser("eve", "staff")
 	b := openBrowser(t, d.DevMesh, path)
 	west, east, south := d.In("eu-west"), d.In("us-east"), d.In("ap-south")
 
@@ -53,7 +53,7 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 		return "open";
 	})()`)
 
-	goesOn := func() {
+	checkStreamsOpen := func() {
 		t.Helper()
 		if got := stream.script(`new Promise((got, failed) => {
 			socket.onmessage = m => got(m.data);
@@ -74,7 +74,7 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 		d.passes(10 * time.Minute)
 		b.visits(west.URL(d.hosts[0], "/page"))
 		b.isAt(west.URL(d.hosts[0], "/page"))
-		goesOn()
+		checkStreamsOpen()
 		if asked := len(d.provider.answers("eve")) - before; asked > 1 {
 			t.Errorf("the provider was asked %d times in 10 minutes, want at most once", asked)
 		}
@@ -129,8 +129,8 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 		all = append(all, d.In(r.Name))
 	}
 
-	stays, leaves := d.employs("stays", "staff"), d.employs("leaves", "staff")
-	moves, unlucky := d.employs("moves", "finance"), d.employs("unlucky", "staff")
+	stays, leaves := d.createsUser("stays", "staff"), d.createsUser("leaves", "staff")
+	moves, unlucky := d.createsUser("moves", "finance"), d.createsUser("unlucky", "staff")
 	everybody := []*harness.Person{stays, moves, unlucky}
 	for i, p := range []*harness.Person{stays, leaves, moves, unlucky} {
 		p.SignsIn(all[i%3], d.Hosts.Echo)
@@ -155,7 +155,7 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 	d.setClientSecret("a mistake")
 	before := len(d.provider.answers("stays"))
 	d.passes(40 * time.Minute)
-	d.isAsked("status warns that the provider refuses the secret", func() error {
+	d.awaitProviderCheck("status warns that the provider refuses the secret", func() error {
 		served(everybody...)
 		return d.warns(true)
 	})
@@ -170,7 +170,7 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 			return nil
 		}
 	}
-	d.isAsked("the provider says yes when the secret is right again", says("yes"))
+	d.awaitProviderCheck("the provider says yes when the secret is right again", says("yes"))
 
 	// The provider is down for two hours.
 	d.provider.change(func() { d.provider.switches.Down = true })
@@ -178,35 +178,35 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 		d.passes(10 * time.Minute)
 		served(everybody...)
 	}
-	d.isAsked("status warns that the provider does not answer", func() error {
+	d.awaitProviderCheck("status warns that the provider does not answer", func() error {
 		served(everybody...)
 		return d.warns(true)
 	})
 
 	before = len(d.provider.answers("stays"))
 	d.provider.change(func() { d.provider.switches.Down = false })
-	d.isAsked("the provider says yes after two hours", says("yes"))
+	d.awaitProviderCheck("the provider says yes after two hours", says("yes"))
 
 	d.measuresRenewals()
 	d.killsTheLeader()
-	d.keptSecret()
+	d.logsNoRefreshToken()
 }
 
 // endsSessions checks that signing out at the identity provider ends that browser's session in every region
 // at once, and leaves the user's other browser signed in.
 func (d *workday) endsSessions(all []harness.Region) {
 	d.T.Helper()
-	goes := d.employs("goes", "staff")
-	again := d.PersonOf(goes.User)
-	goes.SignsIn(all[0], d.Hosts.Echo)
-	again.SignsIn(all[0], d.Hosts.Echo)
+	signsOut := d.createsUser("goes", "staff")
+	otherBrowser := d.PersonOf(signsOut.User)
+	signsOut.SignsIn(all[0], d.Hosts.Echo)
+	otherBrowser.SignsIn(all[0], d.Hosts.Echo)
 	var open []*harness.Stream
 	for _, r := range all {
-		open = append(open, goes.OpensWebSocket(r))
+		open = append(open, signsOut.OpensWebSocket(r))
 	}
 
 	began := time.Now()
-	d.signsOutThere(goes)
+	d.signsOutAtProvider(signsOut)
 	answered := time.Since(began)
 	for _, s := range open {
 		select {
@@ -219,8 +219,8 @@ func (d *workday) endsSessions(all []harness.Region) {
 		answered.Round(time.Millisecond), time.Since(began).Round(time.Millisecond))
 
 	for _, r := range all {
-		goes.Asks(r, d.Hosts.Echo, "/hello", http.StatusUnauthorized)
-		again.IsServed(r)
+		signsOut.Asks(r, d.Hosts.Echo, "/hello", http.StatusUnauthorized)
+		otherBrowser.IsServed(r)
 	}
 }
 
@@ -241,14 +241,14 @@ func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *h
 	})
 
 	d.passes(35 * time.Minute)
-	d.isAsked("who left finance is refused at billing", func() error {
+	d.awaitProviderCheck("who left finance is refused at billing", func() error {
 		a, err := moves.Tries(all[0], d.Hosts.Billing, "/")
 		if err == nil && a.Status != http.StatusForbidden {
 			err = fmt.Errorf("status %d", a.Status)
 		}
 		return err
 	})
-	d.isAsked("what is open is renewed in each region", func() error {
+	d.awaitProviderCheck("what is open is renewed in each region", func() error {
 		// One refusal ends provisional tokens everywhere, so the other regions may have nothing left to renew.
 		if ok, over := d.renewals("ok"), d.renewals("over"); ok < len(all)+1 || over == 0 {
 			return fmt.Errorf("%d were, %d were refused", ok, over)
@@ -289,7 +289,7 @@ func (d *workday) losesAnAnswer(all []harness.Region, unlucky *harness.Person) {
 	before := len(d.provider.answers("unlucky"))
 	d.provider.change(func() { d.provider.switches.Loses = "unlucky" })
 	d.passes(40 * time.Minute)
-	d.isAsked("an answer is lost", func() error {
+	d.awaitProviderCheck("an answer is lost", func() error {
 		unlucky.IsServed(all[0])
 		if !slices.Contains(d.provider.answers("unlucky")[before:], "lost") {
 			return fmt.Errorf("none of %q", d.provider.answers("unlucky")[before:])
@@ -299,7 +299,7 @@ func (d *workday) losesAnAnswer(all []harness.Region, unlucky *harness.Person) {
 	unlucky.IsServed(all[0])
 
 	d.provider.change(func() { d.provider.switches.Loses = "" })
-	d.isAsked("the session ends", func() error {
+	d.awaitProviderCheck("the session ends", func() error {
 		a, err := unlucky.Tries(all[0], d.Hosts.Echo, "/hello")
 		if err == nil && a.Status != http.StatusUnauthorized { // A request that is interrupted by the session's end gets 403, so keep retrying.
 			err = fmt.Errorf("status %d", a.Status)
@@ -327,7 +327,7 @@ func (d *workday) signInCrowd(prefix string) []*harness.Person {
 	d.T.Helper()
 	users := make([]*harness.Person, 100)
 	for i := range users {
-		users[i] = d.employs(fmt.Sprintf("%s-%d", prefix, i), "staff")
+		users[i] = d.createsUser(fmt.Sprintf("%s-%d", prefix, i), "staff")
 		users[i].SignsIn(d.In(d.Regions[0].Name), d.Hosts.Echo)
 	}
 	return users
@@ -373,7 +373,7 @@ func (d *workday) renewSessions(users []*harness.Person, in harness.Region, want
 	d.sendRequests(users, in)
 
 	unchecked, sentAt := slices.Clone(users), d.time
-	d.isAsked("the provider is asked", func() error {
+	d.awaitProviderCheck("the provider is asked", func() error {
 		unchecked = slices.DeleteFunc(unchecked, func(p *harness.Person) bool {
 			return len(d.provider.answers(p.Subject)) > 0
 		})

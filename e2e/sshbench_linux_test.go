@@ -34,21 +34,21 @@ func BenchmarkSSH(b *testing.B) {
 	nodesCPU := func() time.Duration { return harness.ProcessCPU(b, node) + harness.ProcessCPU(b, s.In("eu-west").PID) }
 
 	for b.Loop() {
-		for _, way := range []struct{ name, files string }{{"down", "%s:large /dev/null"}, {"up", "home/large %s:/dev/null"}} {
+		for _, direction := range []struct{ name, files string }{{"down", "%s:large /dev/null"}, {"up", "home/large %s:/dev/null"}} {
 			copies := func(name, options, to string) float64 {
 				began, cpu := time.Now(), nodesCPU()
-				s.does("scp " + options + " " + fmt.Sprintf(way.files, to))
+				s.does("scp " + options + " " + fmt.Sprintf(direction.files, to))
 				speed := float64(megabytes) / time.Since(began).Seconds()
-				b.Logf("%s, %s: %.0f MB/s, %s of both nodes' CPU", way.name, name, speed, nodesCPU()-cpu)
+				b.Logf("%s, %s: %.0f MB/s, %s of both nodes' CPU", direction.name, name, speed, nodesCPU()-cpu)
 				return speed
 			}
 			tcp := copies("tcp://", "", "deploy@tcp.localhost")
 			gcm := copies("tcp:// with AES-GCM", "-c aes128-gcm@openssh.com", "deploy@tcp.localhost")
 			before := peakMemory(b, node)
 			speed := copies("ssh://", "", deploy)
-			b.ReportMetric(speed/tcp, way.name+"/tcp")
-			b.ReportMetric(speed/gcm, way.name+"/tcp-gcm")
-			b.ReportMetric(float64(peakMemory(b, node)-before)/(1<<20), way.name+"-grown-MB")
+			b.ReportMetric(speed/tcp, direction.name+"/tcp")
+			b.ReportMetric(speed/gcm, direction.name+"/tcp-gcm")
+			b.ReportMetric(float64(peakMemory(b, node)-before)/(1<<20), direction.name+"-grown-MB")
 		}
 		s.measuresEcho(b, map[string]string{"recorded": deploy, "unrecorded": "deploy@plain.localhost",
 			"tcp": "deploy@tcp.localhost"})

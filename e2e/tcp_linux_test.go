@@ -27,13 +27,13 @@ import (
 // through an HTTPS proxy. Both servers run as the user postgres.
 type tcpStory struct {
 	*workday
-	t    *testing.T
-	dir  string // the servers' working directory
-	env  []string
-	as   *syscall.Credential
-	db   string // ports of the database and, below, of sshd
-	ssh  string
-	here string // local port on which the user's programs reach the database
+	t         *testing.T
+	dir       string // the servers' working directory
+	env       []string
+	as        *syscall.Credential
+	db        string // ports of the database and, below, of sshd
+	ssh       string
+	localPort string // local port on which the user's programs reach the database
 }
 
 // TestTCPInterop runs real clients and servers over TCP routes. Who may connect, and what closes a
@@ -250,14 +250,14 @@ func signsInCommandLine(p *harness.Person, here harness.Region, host string, env
 // forwards runs iapmesh connect --listen.
 func (s *tcpStory) forwards() *exec.Cmd {
 	s.t.Helper()
-	s.here = harness.FreePort(s.t)
-	forward := s.serve(nil, harness.Binary(s.t), "connect", "db.localhost:"+s.db, "--listen", "127.0.0.1:"+s.here)
-	harness.ListensOn(s.t, "127.0.0.1:"+s.here)
+	s.localPort = harness.FreePort(s.t)
+	forward := s.serve(nil, harness.Binary(s.t), "connect", "db.localhost:"+s.db, "--listen", "127.0.0.1:"+s.localPort)
+	harness.ListensOn(s.t, "127.0.0.1:"+s.localPort)
 	return forward
 }
 
 func (s *tcpStory) database() []string {
-	return []string{"-X", "-h", "127.0.0.1", "-p", s.here, "-U", "ana", "-d", "postgres"}
+	return []string{"-X", "-h", "127.0.0.1", "-p", s.localPort, "-U", "ana", "-d", "postgres"}
 }
 
 func (s *tcpStory) sshOptions(port string) []string {
@@ -292,7 +292,7 @@ func (s *tcpStory) dumps(forward *exec.Cmd) {
 	}
 
 	want, direct := dump(s.db)
-	got, through := dump(s.here)
+	got, through := dump(s.localPort)
 	if got != want || got < 1e9 {
 		s.t.Errorf("the dump through the mesh has %d bytes, want %d (at least 1 GB)", got, want)
 	}

@@ -175,7 +175,7 @@ func (tr *traffic) refusesBlocked() {
 // checksGuarantees checks everything that must hold after any fault, without manual repair. The cluster is
 // healthy, serves valid users, refuses blocked users, has no warnings, has every write that it
 // acknowledged, and has recorded each served request exactly once.
-func (tr *traffic) promisesHold(visitor *user) {
+func (tr *traffic) checksGuarantees(visitor *user) {
 	w := tr.cluster
 	w.T.Helper()
 	for _, u := range append(slices.Clone(tr.blocked), visitor) {

@@ -25,7 +25,7 @@ import (
 // time, and then rolls it back in a different order.
 func TestRollingUpgrade(t *testing.T) {
 	t.Parallel()
-	upgradesAndGoesBack(t, harness.Released(t), version.PreviousRelease)
+	upgradesAndRollsBack(t, harness.Released(t), version.PreviousRelease)
 }
 
 // TestReleaseUpgradesFromOlderReleases runs the rolling upgrade and rollback from each older release,
@@ -35,14 +35,14 @@ func TestReleaseUpgradesFromOlderReleases(t *testing.T) {
 	if os.Getenv("IAPMESH_RELEASE") == "" {
 		t.Skip("make e2e-release runs this test")
 	}
-	t.Run("0.2", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release02(t), "0.2") })
-	t.Run("0.3", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release03(t), "0.3") })
-	t.Run("0.4", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release04(t), "0.4") })
-	t.Run("0.5", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release05(t), "0.5") })
-	t.Run("0.6", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release06(t), "0.6") })
+	t.Run("0.2", func(t *testing.T) { upgradesAndRollsBack(t, harness.Release02(t), "0.2") })
+	t.Run("0.3", func(t *testing.T) { upgradesAndRollsBack(t, harness.Release03(t), "0.3") })
+	t.Run("0.4", func(t *testing.T) { upgradesAndRollsBack(t, harness.Release04(t), "0.4") })
+	t.Run("0.5", func(t *testing.T) { upgradesAndRollsBack(t, harness.Release05(t), "0.5") })
+	t.Run("0.6", func(t *testing.T) { upgradesAndRollsBack(t, harness.Release06(t), "0.6") })
 }
 
-func upgradesAndGoesBack(t *testing.T, old, release string) {
+func upgradesAndRollsBack(t *testing.T, old, release string) {
 	up, back := []string{"ctl-eu", "px-us", "ctl-us", "ctl-ap"}, []string{"ctl-us", "ctl-eu", "ctl-ap", "px-us"}
 	u := &upgrade{MixedMesh: harness.StartMixedMesh(t, old), old: old, release: release, current: harness.Binary(t),
 		began: time.Now()}
@@ -69,13 +69,13 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 			u.underEachLeader(u.consoleWorks)
 		}
 		if i == 0 && release == "0.4" {
-			u.underEachLeader(u.consoleSettingsOf05Wait)
+			u.underEachLeader(u.refusesConsoleSettingsOf05)
 		}
 		if i == 1 {
 			u.underEachLeader(u.rotateKeys)
-			u.underEachLeader(u.revokedMeansOut)
+			u.underEachLeader(u.revokesAndBlocksUser)
 			if release == "0.2" {
-				u.LedBy(u.Named("ctl-eu"), u.featuresOf03Wait)
+				u.LedBy(u.Named("ctl-eu"), u.refusesFeaturesOf03)
 			}
 		}
 	}
@@ -96,7 +96,7 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 		u.underEachLeader(func(*harness.MixedNode) { u.changesTakeEffect(admins[(i+1)%2]) })
 	}
 
-	u.load.goesOn()
+	u.load.awaitRound()
 	u.load.stop()
 	t.Logf("%d rounds of requests, %d sign-ins", u.load.rounds(), u.Users)
 	for _, n := range u.Nodes {
@@ -154,7 +154,7 @@ func (u *upgrade) replace(name, program string) {
 	u.T.Helper()
 	n := u.Named(name)
 	u.T.Logf("%4.1f s: restarting %s with %s", time.Since(u.began).Seconds(), name, program)
-	u.load.goesOn()
+	u.load.awaitRound()
 
 	undo := func() {}
 	if n.Program == u.old && u.release == "0.2" {
@@ -212,7 +212,7 @@ func (u *upgrade) changesTakeEffect(admin *harness.CommandLine) {
 
 // revokesAndBlocksUser revokes, blocks and unblocks a user while ctl-ap runs the old release. If that
 // release does not make revoked users reauthenticate, the command must warn about it.
-func (u *upgrade) revokedMeansOut(*harness.MixedNode) {
+func (u *upgrade) revokesAndBlocksUser(*harness.MixedNode) {
 	u.T.Helper()
 	admin, old, current := u.By(u.current), u.Named("ctl-ap"), u.Named("px-us")
 	who := old.SignsIn()
@@ -261,7 +261,7 @@ func (u *upgrade) consoleFile(settings string) string {
 
 // refusesConsoleSettingsOf05 checks that console settings introduced in 0.5 cannot be applied while a 0.4
 // node would ignore them.
-func (u *upgrade) consoleSettingsOf05Wait(leader *harness.MixedNode) {
+func (u *upgrade) refusesConsoleSettingsOf05(leader *harness.MixedNode) {
 	u.T.Helper()
 	for _, tc := range []struct{ field, value, feature string }{
 		{"command_line", "true", "admin-sessions"}, {"mfa", "1h", "console-requirements"},
@@ -303,7 +303,7 @@ func (u *upgrade) consoleWorks(leader *harness.MixedNode) {
 }
 
 // refusesFeaturesOf03 checks that route types introduced in 0.3 cannot be applied while 0.2 nodes remain.
-func (u *upgrade) featuresOf03Wait() {
+func (u *upgrade) refusesFeaturesOf03() {
 	u.T.Helper()
 	admin := u.By(u.current)
 	const server = "{kind: Route, name: server, hosts: [server.localhost], "

@@ -28,7 +28,7 @@ const (
 var routePaths = map[string]string{"app": "/page", "always": "/always", "far": "/far"} // read-only
 
 // routeAtProxy identifies one route as served by one proxy.
-type way struct {
+type routeAtProxy struct {
 	route string
 	proxy *server
 }
@@ -42,10 +42,10 @@ type failure struct {
 // failures tracks the routes that are currently failing at each proxy.
 type failures struct {
 	mu  sync.Mutex
-	now map[way]failure
+	now map[routeAtProxy]failure
 }
 
-func (f *failures) note(w way, status int, err error) {
+func (f *failures) note(w routeAtProxy, status int, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if status == http.StatusOK {
@@ -64,17 +64,17 @@ func (f *failures) note(w way, status int, err error) {
 // overdue returns the routes that have been failing at a proxy for over a minute. An unresponsive proxy
 // does not count while another proxy in its region serves the route, because load balancers and clients
 // fail over to that one.
-func (f *failures) overdue(servers []*server) (out []way) {
+func (f *failures) overdue(servers []*server) (out []routeAtProxy) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	long := func(w way) bool {
+	long := func(w routeAtProxy) bool {
 		this, failed := f.now[w]
 		return failed && time.Since(this.since) > warnsWithin
 	}
 
 	for w, this := range f.now {
 		replaced := slices.ContainsFunc(servers, func(s *server) bool {
-			return s.isProxy() && s.region == w.proxy.region && !long(way{w.route, s})
+			return s.isProxy() && s.region == w.proxy.region && !long(routeAtProxy{w.route, s})
 		})
 		if long(w) && (this.answered || !replaced) {
 			out = append(out, w)
@@ -84,7 +84,7 @@ func (f *failures) overdue(servers []*server) (out []way) {
 }
 
 // isNamedIn reports whether a warning names the route, or the proxy or its region as the cause.
-func (w way) isNamedIn(status *iapmeshv1.Status) bool {
+func (w routeAtProxy) isNamedIn(status *iapmeshv1.Status) bool {
 	return slices.ContainsFunc(status.Warnings, func(warning *iapmeshv1.Warning) bool {
 		words := strings.FieldsFunc(warning.Text, func(c rune) bool { return strings.ContainsRune(" ,.:;()", c) })
 		words = append(words, warning.Subject, nameOf(status, warning.Subject))
@@ -96,7 +96,7 @@ func (w way) isNamedIn(status *iapmeshv1.Status) bool {
 // expectsWarnings requests each route at each proxy until ctx is canceled, and checks that the status has a
 // warning for every lasting failure.
 func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
-	w, failed := tr.cluster, &failures{now: map[way]failure{}}
+	w, failed := tr.cluster, &failures{now: map[routeAtProxy]failure{}}
 	var users sync.WaitGroup
 	defer users.Wait()
 	for s, c := range visitor.to {
@@ -104,7 +104,7 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 			users.Go(func() {
 				harness.Every(ctx, probeInterval, func() {
 					status, err := tr.opens(ctx, c, path)
-					failed.note(way{route, s}, status, err)
+					failed.note(routeAtProxy{route, s}, status, err)
 				})
 			})
 		}
@@ -112,7 +112,7 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 
 	var term uint64
 	var leadsSince time.Time
-	judged := map[way]bool{}
+	judged := map[routeAtProxy]bool{}
 	harness.Every(ctx, 3*time.Second, func() {
 		before := failed.overdue(w.servers)
 		status, err := w.QuickStatus()
@@ -124,7 +124,7 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 		}
 
 		// A warning can end with its cause, before the next request shows that the route has recovered.
-		if slices.ContainsFunc(before, func(failing way) bool { return !failing.isNamedIn(status) }) {
+		if slices.ContainsFunc(before, func(failing routeAtProxy) bool { return !failing.isNamedIn(status) }) {
 			select {
 			case <-ctx.Done():
 				return

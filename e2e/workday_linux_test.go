@@ -194,7 +194,7 @@ func (p *provider) answers(user string) []string {
 }
 
 // logsNoRefreshToken checks that no refresh token appears in the nodes' output.
-func (d *workday) keptSecret() {
+func (d *workday) logsNoRefreshToken() {
 	d.T.Helper()
 	printed, tokens := d.DevMesh.Out.String(), 0
 	for line := range strings.Lines(d.provider.out.String()) {
@@ -213,14 +213,14 @@ func (d *workday) keptSecret() {
 }
 
 // createsUser creates an account at the provider, and returns its user with a new browser.
-func (d *workday) employs(name string, groups ...string) *harness.Person {
+func (d *workday) createsUser(name string, groups ...string) *harness.Person {
 	d.T.Helper()
 	d.provider.change(func() { d.provider.switches.Users[name] = account{Groups: groups} })
 	return d.PersonOf(dev.User{Username: name + "@example.com", Subject: name, Password: "any"})
 }
 
 // signsOutAtProvider signs a user out at the identity provider.
-func (d *workday) signsOutThere(p *harness.Person) {
+func (d *workday) signsOutAtProvider(p *harness.Person) {
 	d.T.Helper()
 	page, err := p.Browser.Get(d.T.Context(), d.provider.issuer+"/session/end")
 	if err != nil {
@@ -296,7 +296,7 @@ func (d *workday) warns(wanted bool) error {
 // provider within ten seconds of its election, or within thirty seconds of a call that got no response.
 // Sessions that were renewed in the meantime are due again ten minutes later, so the function also advances
 // the clock.
-func (d *workday) isAsked(what string, try func() error) {
+func (d *workday) awaitProviderCheck(what string, try func() error) {
 	d.T.Helper()
 	for range 4 {
 		again := time.After(12 * time.Second)

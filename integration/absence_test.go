@@ -25,7 +25,7 @@ import (
 
 // advanceClocks moves all clocks forward by d, and waits until the running nodes have renewed their
 // certificates and are reporting to the leader again.
-func letPass(mesh *nodetest.Mesh, d time.Duration, running ...*nodetest.Region) {
+func advanceClocks(mesh *nodetest.Mesh, d time.Duration, running ...*nodetest.Region) {
 	mesh.Drift(d)
 	mesh.Eventually("the running nodes are live and active, with valid certificates", func() bool {
 		status, _ := mesh.TryStatus()
@@ -38,7 +38,7 @@ func letPass(mesh *nodetest.Mesh, d time.Duration, running ...*nodetest.Region) 
 	})
 }
 
-func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
+func TestPrivateProxyRejoinsAfter90DaysAndControlNodeReplacement(t *testing.T) {
 	t.Parallel()
 	const day = 24 * time.Hour
 	mesh := nodetest.Start(t, "old")
@@ -58,15 +58,15 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 
 	id := plant.NodeID()
 	visitor := mesh.Program("visitor", "")
-	answers := func(when, path string, status int) {
+	awaitStatus := func(when, path string, status int) {
 		t.Helper()
 		mesh.Eventually(when, func() bool { return visitor.Poll(front, nodetest.EchoHost, path) == status })
 	}
-	answers("it serves", "/whoami", http.StatusOK)
+	awaitStatus("it serves", "/whoami", http.StatusOK)
 
 	t.Log("without control nodes, a private proxy keeps serving for a day, but not after a restart")
 	mesh.Cut("old")
-	answers("it serves by its view", "/whoami/spooled", http.StatusOK)
+	awaitStatus("it serves by its view", "/whoami/spooled", http.StatusOK)
 	deleted.Stop()
 	deleted.Start()
 	mesh.Eventually("the restarted proxy reports that it is waiting for the current state", func() bool {
@@ -84,7 +84,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 
 	plant.Stop()
 	mesh.Heal("old")
-	letPass(mesh, 0, old, front)
+	advanceClocks(mesh, 0, old, front)
 
 	t.Log("the control node is replaced, and all keys are rotated")
 	next := mesh.AddNodeWith("next", nodetest.NodeOptions{Roles: []string{"control", "aggregator", "proxy"},
@@ -113,7 +113,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 		mesh.RenewProfile()
 		mesh.RotateGroup(keyring.AssertionGroup("plant", "echo"))
 		mesh.RotateSigningKeys()
-		letPass(mesh, 45*day, next, front)
+		advanceClocks(mesh, 45*day, next, front)
 	}
 	mesh.Eventually("the mesh has dropped the only CA that the stopped site knows", func() bool {
 		return mesh.Authorities()[0].Authority.Serial != first
@@ -129,7 +129,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	deleted.Configure(func(c *node.Config) { c.Join.Addresses = []string{front.API()} })
 	deleted.Start()
 	plant.Start()
-	answers("it has returned", "/whoami", http.StatusOK)
+	awaitStatus("it has returned", "/whoami", http.StatusOK)
 	mesh.Eventually("the removed site learns that it has left the mesh", func() bool {
 		_, why := deleted.Health()
 		return strings.Contains(why, "this node is left") || !deleted.Running()
@@ -166,7 +166,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	}
 }
 
-func TestAProxyThatWasBoundToALongKeyWhileOffGetsNoRequestsBeforeItReturns(t *testing.T) {
+func TestExpiredProxyReboundWhileOffGetsNoRequestsUntilItRejoins(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	control, front := mesh.In("eu-west"), mesh.AddNode("front", "proxy")
@@ -179,7 +179,7 @@ func TestAProxyThatWasBoundToALongKeyWhileOffGetsNoRequestsBeforeItReturns(t *te
 	mesh.Eventually("the private proxy serves requests", func() bool { return status() == http.StatusOK })
 
 	plant.Stop()
-	letPass(mesh, keyring.ExpireAfter+time.Minute, control, front)
+	advanceClocks(mesh, keyring.ExpireAfter+time.Minute, control, front)
 	mesh.Eventually("the stopped proxy has expired", func() bool { return plant.Node().State == iapmeshv1.NodeState_NODE_STATE_EXPIRED })
 
 	if err := plant.Rebind(mesh.IssueKey("long", func(r *iapmeshv1.IssueKeyRequest) {
@@ -200,7 +200,7 @@ func TestAProxyThatWasBoundToALongKeyWhileOffGetsNoRequestsBeforeItReturns(t *te
 	mesh.Eventually("the private proxy serves requests again", func() bool { return status() == http.StatusOK })
 }
 
-func TestAPrivateProxyThatWasRemovedWhileOffDoesNotReturn(t *testing.T) {
+func TestPrivateProxyRemovedWhileOffCannotRejoin(t *testing.T) {
 	t.Parallel()
 	const day = 24 * time.Hour
 	mesh := nodetest.Start(t, "eu-west")
@@ -227,9 +227,9 @@ func TestAPrivateProxyThatWasRemovedWhileOffDoesNotReturn(t *testing.T) {
 	mesh.RevokeNode(revoked.Config().Name)
 	quarantined.Quarantine()
 
-	letPass(mesh, 2*day, eu)
+	advanceClocks(mesh, 2*day, eu)
 	mesh.Eventually("the site with the short leave_after has expired", func() bool { return left.Node().State == iapmeshv1.NodeState_NODE_STATE_EXPIRED })
-	letPass(mesh, 8*day, eu)
+	advanceClocks(mesh, 8*day, eu)
 	mesh.Eventually("the site with the short leave_after has left", func() bool { return left.Node().State == iapmeshv1.NodeState_NODE_STATE_LEFT })
 
 	for r, want := range map[*nodetest.Region]iapmeshv1.NodeState{

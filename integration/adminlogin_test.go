@@ -27,13 +27,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAdminLoginCodeAdmitsOneKey(t *testing.T) {
+func TestAdminLoginCodeWorksOnlyForTheRequestingKey(t *testing.T) {
 	t.Parallel()
 	mesh, ctx := startSSOMesh(t, "eu-west"), t.Context()
 	own, other := mesh.newLogin(), mesh.newLogin()
 	code := url.Values{"code": {must.Get(own.Code(ctx, ssoOwner))}}
 
-	if sessions := mesh.stored().sessions(); len(sessions) > 0 {
+	if sessions := mesh.storedAdmin().sessions(); len(sessions) > 0 {
 		t.Errorf("sessions after confirming a login but before redeeming its code = %v, want none", sessions)
 	}
 	wantErrorWith(t, errorOfLogin(other.Redeem(ctx, code)), "belongs to another login")
@@ -85,7 +85,7 @@ func TestAdminLoginSendsCodeOnlyToLoopback(t *testing.T) {
 	must.Do(t, mesh.use(l.Redeem(ctx, form)).write())
 }
 
-func TestAdminLoginAcceptsNoCookieAndNothingFromProxies(t *testing.T) {
+func TestAdminLoginRejectsCookiesAndProxyCredentials(t *testing.T) {
 	t.Parallel()
 	mesh, ctx := startSSOMesh(t, "eu-west"), t.Context()
 	victim, thief := mesh.newLogin(), mesh.newLogin()
@@ -129,7 +129,7 @@ func TestAdminLoginAcceptsNoCookieAndNothingFromProxies(t *testing.T) {
 	wantErrorWith(t, err, "is not a control node")
 }
 
-func TestAdminLoginAndConsoleRequireMFAAndClass(t *testing.T) {
+func TestAdminLoginAndConsoleRequireMFAAndACR(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ setting, ended, refused string }{
 		{"mfa: 10m", "requires MFA", "did not confirm that you completed MFA"},
@@ -179,7 +179,7 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 	t.Parallel()
 	mesh, ctx := startSSOMesh(t, "eu-west"), t.Context()
 	laptops, phones, impostor := newMDM(t, "Laptops"), newMDM(t, "Phones"), newMDM(t, "Laptops")
-	on := func(ca *mdm.CA) *adminlogin.Login {
+	loginOnDevice := func(ca *mdm.CA) *adminlogin.Login {
 		l := mesh.newLogin()
 		certificate := must.Get(ca.Issue(x509.Certificate{Subject: pkix.Name{CommonName: "one"}}))
 		l.Browser.Client.Transport.(*http.Transport).TLSClientConfig.GetClientCertificate =
@@ -187,9 +187,9 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 		return l
 	}
 
-	mesh.nameEditors("shop", "email:dev/mallory@example.com")
+	mesh.setZoneEditors("shop", "email:dev/mallory@example.com")
 	editor := mesh.login("mallory@example.com")
-	laptop, withoutDevice := on(laptops), mesh.login(ssoOwner)
+	laptop, withoutDevice := loginOnDevice(laptops), mesh.login(ssoOwner)
 	mesh.openConsole(laptop, ssoOwner) // leaves an open connection that has no client certificate
 
 	mesh.Apply(fmt.Sprintf(`{kind: DeviceAuthority, name: laptops, ca: %q}
@@ -203,14 +203,14 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 	editor.hasEnded("requires a managed device")
 
 	for l, want := range map[*adminlogin.Login]string{mesh.newLogin(): "This is not a managed device",
-		on(phones): "certificate is not valid", on(impostor): "certificate is not valid"} {
+		loginOnDevice(phones): "certificate is not valid", loginOnDevice(impostor): "certificate is not valid"} {
 		_, err := confirmToLoopback(t, l)
 		wantErrorWith(t, err, want)
 		if mesh.openConsole(l, ssoOwner)() {
 			t.Errorf("the console accepts a browser without an approved device certificate, want it refused with %q", want)
 		}
 	}
-	wantErrorWith(t, errorOfLogin(on(laptops).Person(ctx, ssoOwner)), "without --no-browser")
+	wantErrorWith(t, errorOfLogin(loginOnDevice(laptops).Person(ctx, ssoOwner)), "without --no-browser")
 
 	owner := mesh.use(laptop.Redeem(ctx, must.Get(confirmToLoopback(t, laptop))))
 	awaitEnd, consoleWorks := owner.watch(), mesh.openConsole(laptop, ssoOwner)
@@ -230,13 +230,13 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 		})
 	}
 
-	resp := mesh.stored().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE, "laptops/one", true)
+	resp := mesh.storedAdmin().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE, "laptops/one", true)
 	wantErrorWith(t, awaitEnd(), "its device was revoked")
 	if consoleWorks() || resp.Ended.GetCount() != 1 {
 		t.Errorf("after blocking the device: console works = %v, ended sessions = %v; want false and 1 session",
 			consoleWorks(), resp.Ended)
 	}
-	_, err := confirmToLoopback(t, on(laptops))
+	_, err := confirmToLoopback(t, loginOnDevice(laptops))
 	wantErrorWith(t, err, "This device is blocked")
 }
 
@@ -286,7 +286,7 @@ func TestAdminLoginChecksServiceToken(t *testing.T) {
 	with := func(claims platformtest.Claims) string { return mesh.platform.Pod(mesh.audience, mesh.Now(), claims) }
 
 	mesh.refuses(with(platformtest.Claims{"ref": "feature"}), generic)
-	if r := mesh.recorded("service/deploy", "admin.login", audit.Deny); !strings.Contains(r.Reason, `ref is "feature"`) {
+	if r := mesh.awaitAuditRecord("service/deploy", "admin.login", audit.Deny); !strings.Contains(r.Reason, `ref is "feature"`) {
 		t.Errorf("reason in the audit record = %q, want it to name the mismatched claim ref", r.Reason)
 	}
 
@@ -305,12 +305,12 @@ func TestAdminLoginChecksServiceToken(t *testing.T) {
 	}
 	mesh.refuses(token, "already been used")
 	mesh.refuses(mesh.platform.Twin(token), "already been used")
-	if r := mesh.recorded("service/deploy", "admin.login", audit.Allow); r.Detail["vouched_for"] != platformtest.Subject {
+	if r := mesh.awaitAuditRecord("service/deploy", "admin.login", audit.Allow); r.Detail["vouched_for"] != platformtest.Subject {
 		t.Errorf("detail of the login's audit record = %v, want vouched_for to be the job's subject", r.Detail)
 	}
 }
 
-func TestAdminSessionFollowsItsService(t *testing.T) {
+func TestAdminSessionReflectsChangesToItsService(t *testing.T) {
 	t.Parallel()
 	mesh := startCIMesh(t, "eu-west")
 	job := mesh.job(mesh.token())
@@ -321,7 +321,7 @@ func TestAdminSessionFollowsItsService(t *testing.T) {
 	job.hasEnded("token rule has changed")
 
 	job, unused := mesh.job(mesh.token()), mesh.token()
-	mesh.stored().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "service/deploy", false)
+	mesh.storedAdmin().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "service/deploy", false)
 	job.hasEnded("it was revoked")
 	mesh.refuses(unused, "were revoked")
 

@@ -64,11 +64,11 @@ func (m *ssoMesh) use(p *profile.Profile, err error) *ssoAdmin {
 	return &ssoAdmin{p, client, m.t}
 }
 
-func (m *ssoMesh) stored() *ssoAdmin { return m.use(m.Profile(), nil) }
+func (m *ssoMesh) storedAdmin() *ssoAdmin { return m.use(m.Profile(), nil) }
 
 // awaitAuditRecord waits for an audit record of the user with the given action and decision, and returns
 // it.
-func (m *ssoMesh) recorded(user, action, decision string) (found audit.Record) {
+func (m *ssoMesh) awaitAuditRecord(user, action, decision string) (found audit.Record) {
 	m.t.Helper()
 	m.Eventually(action+" is recorded", func() bool {
 		records := m.Records(&iapmeshv1.QueryRequest{User: user, Decision: decision})
@@ -156,7 +156,7 @@ func TestAdminSessionHasCurrentRoleAndNamesThePerson(t *testing.T) {
 	wantErrorWith(t, viewer.write(), ssoViewer+" has the role viewer")
 	wantErrorWith(t, errorOfLogin(mesh.newLogin().Person(t.Context(), "mallory@example.com")), "has no role")
 	for _, action := range []string{"admin.login", "secret.set"} {
-		if by := mesh.recorded(ssoOwner, action, "").Actor; by.Subject != owner.Name || by.SessionID != owner.Session.ID {
+		if by := mesh.awaitAuditRecord(ssoOwner, action, "").Actor; by.Subject != owner.Name || by.SessionID != owner.Session.ID {
 			t.Errorf("actor in the audit record for %s = %+v, want the owner's name and session ID", action, by)
 		}
 	}
@@ -196,7 +196,7 @@ func TestAdminSessionEndsWithBlockAndCannotLiftIt(t *testing.T) {
 		return err == nil && !got.Status.WithoutLeader
 	})
 
-	resp := mesh.stored().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, owner.Name, true)
+	resp := mesh.storedAdmin().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, owner.Name, true)
 	mesh.Eventually("the follower refuses the blocked administrator", func() bool {
 		got, err := follower.GetStatus(t.Context(), anyNode)
 		if err == nil && !got.Status.WithoutLeader {
@@ -339,13 +339,13 @@ func TestAdminSessionWorksAtAggregatorsButNotAtProxies(t *testing.T) {
 				&iapmeshv1.ReadRecordingRequest{RequestId: "0123456789abcdef"}))
 			return rpc.Receive(stream, func(*iapmeshv1.ReadRecordingResponse) error { return nil })
 		}))
-	mesh.recorded(ssoOwner, audit.ActionReadRecording, "")
+	mesh.awaitAuditRecord(ssoOwner, audit.ActionReadRecording, "")
 }
 
 // TestEveryRPCEnforcesAdminSessionRules calls every RPC with an empty request. All must refuse a blocked
 // owner, and only the listed RPCs may require a stored profile. The second call uses a viewer's session, so
 // that RPCs which only owners may call are not executed.
-func TestAdminSessionAgainstEveryRPC(t *testing.T) {
+func TestEveryRPCEnforcesAdminSessionRules(t *testing.T) {
 	t.Parallel()
 	mesh := startSSOMesh(t, "eu-west")
 	viewer, blocked := mesh.login(ssoViewer), mesh.login(ssoOwner)

@@ -35,7 +35,7 @@ func TestAgedMeshRecovers(t *testing.T) {
 			first := m.runBackupJob("first")
 
 			for left := time.Duration(days) * oneDay; left > 0; left -= visitEvery {
-				letPass(m.Mesh, min(left, visitEvery), m.control, m.edge)
+				advanceClocks(m.Mesh, min(left, visitEvery), m.control, m.edge)
 				m.terraform.plan()
 				m.runBackupJob("")
 				m.followWarnings()

@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestBucketHasTheLogAndItsOutageRefusesNoUser(t *testing.T) {
+func TestBucketStoresAuditLogAndOutageDoesNotAffectUsers(t *testing.T) {
 	t.Parallel()
 	storage := buckettest.Start(t)
 	mesh := nodetest.Start(t, "eu-west")

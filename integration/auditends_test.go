@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestANodeThatStopsSaysWhereItsAuditLogEnds(t *testing.T) {
+func TestStoppingNodeRecordsEndOfItsAuditLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNode("px", "proxy")

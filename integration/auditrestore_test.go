@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
+func TestAuditLogOfNodesAddedAfterSnapshotVerifiesAfterRestore(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("archive", func(r *iapmeshv1.IssueKeyRequest) {

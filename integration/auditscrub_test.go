@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestALostAuditLogWarnsUntilAnOwnerAcceptsIt(t *testing.T) {
+func TestLostAuditLogWarnsUntilOwnerAcceptsLoss(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	only := mesh.In("eu-west")

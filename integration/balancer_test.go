@@ -111,7 +111,7 @@ func TestDoctorFindsTCPBalancerThatHidesAddresses(t *testing.T) {
 	awaitFinding(t, mesh, "listen.proxy_protocol", "through "+balancer+": a load balancer at 127.0.0.1 hides")
 }
 
-func TestBalancerInAllowedNetworkIsAWarning(t *testing.T) {
+func TestBalancerInsideAllowedIPRangeCausesWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	balancer := httpBalancer(t, mesh.In("eu-west").Config().Listen.Proxy)

@@ -30,7 +30,7 @@ func awaitChange(t *testing.T, mesh *nodetest.Mesh, action string) (found audit.
 	return found
 }
 
-func TestRevocationWithoutLeaderKeepsItsSourceAcrossRestart(t *testing.T) {
+func TestLeaderlessRevocationKeepsSourceAddressAcrossRestart(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	home, edge := mesh.In("eu-west"), mesh.AddNodeWith("edge", nodetest.NodeOptions{From: "127.0.0.2"})
@@ -52,7 +52,7 @@ func TestRevocationRecordsNameTheUser(t *testing.T) {
 	t.Parallel()
 	const email = "ana@example.com"
 	mesh := startSSOMesh(t, "eu-west")
-	owner, ana := mesh.stored(), mesh.home.SignIn(email)
+	owner, ana := mesh.storedAdmin(), mesh.home.SignIn(email)
 	mesh.Eventually("the leader has the sign-in", func() bool { return len(mesh.SignedIn()) > 0 })
 
 	list := iapmeshv1.SessionServiceClient.ListSessions
@@ -78,9 +78,9 @@ func TestAggregatorRecordsItsOwnRefusals(t *testing.T) {
 	mesh.UseKey("logs", iapmeshv1.Role_ROLE_AGGREGATOR)
 	logs := mesh.AddNode("logs", "aggregator")
 	logs.AwaitReport()
-	mesh.nameEditors("shop", "email:dev/mallory@example.com")
+	mesh.setZoneEditors("shop", "email:dev/mallory@example.com")
 	editor := mesh.login("mallory@example.com")
-	mesh.nameEditors("wiki") // waits until all nodes know the session
+	mesh.setZoneEditors("wiki") // waits until all nodes know the session
 
 	err := editor.client.CallNode(t.Context(), logs.NodeID(), logs.API(),
 		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {

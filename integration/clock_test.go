@@ -13,7 +13,7 @@ import (
 
 // A leader whose clock is wrong steps down, and reports that it is unready because of its clock. No session
 // may end because of the wrong clock.
-func TestALeaderWithAWrongClockGivesUp(t *testing.T) {
+func TestLeaderWithWrongClockStepsDown(t *testing.T) {
 	t.Parallel()
 	for name, off := range map[string]time.Duration{"ahead": 30 * time.Hour, "behind": -3 * time.Hour} {
 		t.Run(name, func(t *testing.T) {

@@ -21,7 +21,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestMCPConsents(t *testing.T) {
+func TestMCPConsentsCanBeListedAndRevoked(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	at := mesh.AddNode("us-east", "proxy")
@@ -43,7 +43,7 @@ func TestMCPConsents(t *testing.T) {
 
 	connect := func() *oauth2.Token {
 		code := c.authorize(at)
-		return c.gets("a consent", func() (*oauth2.Token, error) { return c.redeem(at, code) })
+		return c.requireTokens("a consent", func() (*oauth2.Token, error) { return c.redeem(at, code) })
 	}
 	listed := func() (ids []string) { // the consent IDs on the user's page, newest first
 		_, text := c.send(c.browser.Client, http.MethodGet, page, "", "Accept", "text/html")
@@ -86,8 +86,8 @@ func TestMCPConsents(t *testing.T) {
 
 	// None of these attempts may revoke the first consent: a forged token, an unknown token, a cross-origin
 	// form, or another user.
-	says, _, _ := strings.Cut(kept.RefreshToken, ".")
-	revoke(says + ".forged")
+	tokenPayload, _, _ := strings.Cut(kept.RefreshToken, ".")
+	revoke(tokenPayload + ".forged")
 	revoke("unknown")
 	c.send(c.browser.Client, http.MethodPost, page, "end="+own[0], "Content-Type", form, "Origin",
 		at.URL(nodetest.EchoHost, ""))
@@ -146,7 +146,7 @@ func TestMCPConsents(t *testing.T) {
 	if resp, text := c.call(at, "/mcp", "Authorization", "Bearer "+kept.AccessToken); resp.StatusCode != http.StatusOK {
 		t.Errorf("call with the first consent's token: got %s with body %q, want 200", resp.Status, text)
 	}
-	c.gets("the first client", func() (*oauth2.Token, error) { return c.refresh(at, kept) })
+	c.requireTokens("the first client", func() (*oauth2.Token, error) { return c.refresh(at, kept) })
 	mesh.Eventually("the leader has recorded the disconnections", func() bool {
 		n := 0
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: string(audit.KindRevocation)}) {

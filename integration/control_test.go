@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheLeadIsHandedOver(t *testing.T) {
+func TestLeadershipTransferIsAuditedAndSkipsQuarantinedNodes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	mesh.Eventually("quarantining the leader is refused", func() bool {

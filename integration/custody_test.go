@@ -21,7 +21,7 @@ const (
 )
 
 // The test keeps using the profile from the mesh's creation, which trusts only the first root CA.
-func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
+func TestCARotatesWhileMeshServes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edge := mesh.AddNode("edge", "proxy")
@@ -39,7 +39,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 			for _, region := range mesh.Regions()[:3] {
 				region.Serves(ana, http.StatusOK) // users must be served at every step of the rotation
 				for i, pin := range pins {
-					if _, err := presents(mesh, region, pin); err != nil {
+					if _, err := dialPinned(mesh, region, pin); err != nil {
 						t.Fatalf("rotation %d: a joining node that pins root %d cannot connect: %v", n, i, err)
 					}
 				}
@@ -61,7 +61,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 		mesh.Eventually("every node has a certificate from the new CA that verifies against every root", func() bool {
 			for _, region := range mesh.Regions()[:3] {
 				for i, pin := range pins {
-					leaf, err := presents(mesh, region, pin)
+					leaf, err := dialPinned(mesh, region, pin)
 					if err != nil {
 						t.Fatalf("rotation %d: a joining node that pins root %d cannot connect: %v", n, i, err)
 					}
@@ -82,7 +82,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 	edge.AwaitReady()
 	edge.Serves(ana, http.StatusOK)
 	mesh.Eventually("the restarted proxy has a certificate from the newest CA", func() bool {
-		leaf, err := presents(mesh, edge, pins[2])
+		leaf, err := dialPinned(mesh, edge, pins[2])
 		return err == nil && slices.Equal(leaf.AuthorityKeyId, issuerKeyID(t, next))
 	})
 
@@ -91,17 +91,17 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 	leader.Start()
 	leader.AwaitReady()
 	for i, pin := range pins {
-		if _, err := presents(mesh, leader, pin); err != nil {
+		if _, err := dialPinned(mesh, leader, pin); err != nil {
 			t.Errorf("after the leader's restart, a joining node that pins root %d cannot connect: %v", i, err)
 		}
 	}
 	leader.Serves(ana, http.StatusOK)
 }
 
-func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
+func TestGossipKeyRotationKeepsAllMembersAlive(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
-	count := func(members []string) (alive int) {
+	countAlive := func(members []string) (alive int) {
 		for _, m := range members {
 			if strings.HasSuffix(m, " alive") {
 				alive++
@@ -113,14 +113,14 @@ func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
 	mesh.Eventually("every node sees all gossip members alive", func() bool {
 		// Each node sees four members: itself in its region's pool, and three nodes in the pool between regions.
 		return !slices.ContainsFunc(mesh.Regions(),
-			func(r *nodetest.Region) bool { return count(r.Members()) != 4 })
+			func(r *nodetest.Region) bool { return countAlive(r.Members()) != 4 })
 	})
 
 	for range 2 {
 		before := mesh.RotateGossipKey()
 		mesh.Eventually("the gossip key is replaced", func() bool {
 			for _, region := range mesh.Regions() {
-				if members := region.Members(); count(members) != 4 || len(members) != 4 {
+				if members := region.Members(); countAlive(members) != 4 || len(members) != 4 {
 					t.Fatalf("gossip members at %s during the rotation = %v, want 4, all alive", region.Name, members)
 				}
 			}
@@ -132,7 +132,7 @@ func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
 
 	late := mesh.AddNode("late", "control", "proxy")
 	mesh.Eventually("a node that joins with the new gossip key sees all members",
-		func() bool { return count(late.Members()) == 5 })
+		func() bool { return countAlive(late.Members()) == 5 })
 }
 
 func issuerKeyID(t *testing.T, a *iapmeshv1.AuthorityStatus) []byte {
@@ -158,7 +158,7 @@ func issueKey(t *testing.T, mesh *nodetest.Mesh, name string, pin [32]byte) stri
 // dialPinned connects to a node as a joining node would, trusting only the root CA with the given pin, and
 // returns the node's certificate. It retries while the node is unavailable, because a handshake times out
 // after ten seconds.
-func presents(mesh *nodetest.Mesh, r *nodetest.Region, pin [32]byte) (leaf *x509.Certificate, err error) {
+func dialPinned(mesh *nodetest.Mesh, r *nodetest.Region, pin [32]byte) (leaf *x509.Certificate, err error) {
 	mesh.Eventually(r.Name+" answers", func() bool {
 		var conn *peer.Conn
 		if conn, err = (peer.Pinned{Pin: pin, AnyNode: true}).Dial(context.Background(), r.API()); err == nil {

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
+func TestPendingSignInSurvivesNodeRemovalButNotRevocation(t *testing.T) {
 	t.Parallel()
 	const ana = "ana@example.com"
 	mesh := nodetest.Start(t, "eu-west")

@@ -14,41 +14,41 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-func TestLinkLendsNoDevice(t *testing.T) {
+func TestSharedSignInLinkDoesNotTransferDeviceTrust(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west")
 	laptop, private := m.computer(m.issue(m.laptops, "C1")), m.computer(nil)
 	start := m.home.URL(nodetest.EchoHost, "/managed")
-	const over = "cannot be completed"
+	const cannotComplete = "cannot be completed"
 
 	// The laptop follows a sign-in link from the unmanaged computer. Its final URL does not contain the result
 	// of the device check, and the result in its browser history can no longer be used.
-	result := laptop.until("result=", private.until(login.PathDevice, start))
+	result := laptop.followUntil("result=", private.followUntil(login.PathDevice, start))
 	page := laptop.open(result)
-	m.wants("the laptop", page, http.StatusBadRequest, over)
+	m.wantPage("the laptop", page, http.StatusBadRequest, cannotComplete)
 	if query := page.Request.URL.RawQuery; query != "" {
 		t.Errorf("query of the laptop's final URL = %q, want none", query)
 	}
-	m.wants("the other computer with that result", private.open(result), http.StatusBadRequest, over)
+	m.wantPage("the other computer with that result", private.open(result), http.StatusBadRequest, cannotComplete)
 
 	// The device check result from the laptop's own sign-in is not valid for another sign-in attempt.
-	own, err := url.Parse(laptop.until("result=", start))
+	own, err := url.Parse(laptop.followUntil("result=", start))
 	if err != nil {
 		t.Fatal(err)
 	}
-	other, err := url.Parse(private.until("result=", start))
+	other, err := url.Parse(private.followUntil("result=", start))
 	if err != nil {
 		t.Fatal(err)
 	}
 	other.RawQuery = url.Values{"state": other.Query()["state"], "result": own.Query()["result"]}.Encode()
-	m.wants("a result in another attempt", private.open(other.String()), http.StatusBadRequest, over)
+	m.wantPage("a result in another attempt", private.open(other.String()), http.StatusBadRequest, cannotComplete)
 
 	// Passing on the identity provider's URL, which follows the device check, does not transfer the device
 	// either.
 	private = m.computer(nil)
-	m.wants("the laptop's way to the provider", private.open(laptop.until("client_id=", start)),
-		http.StatusBadRequest, over)
-	m.wants("in the end, the other computer", private.visit("/managed"), http.StatusForbidden, needsDevice)
+	m.wantPage("the laptop's way to the provider", private.open(laptop.followUntil("client_id=", start)),
+		http.StatusBadRequest, cannotComplete)
+	m.wantPage("in the end, the other computer", private.visit("/managed"), http.StatusForbidden, needsDevice)
 }
 
 // commandLine returns the URL that "iapmesh login" opens in the browser.
@@ -73,12 +73,12 @@ func (m *deviceMesh) redeem(code, verifier, proof string) int {
 	return m.Program("the command line", token["token"]).Get(m.home, nodetest.EchoHost, "/managed").StatusCode
 }
 
-func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
+func TestCLILoginGetsDeviceTrustOnlyOnThatDevice(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west")
 	laptop := m.computer(m.issue(m.laptops, "C1"))
 	const loopback = "&port=40404&state=ABCDEFGHIJKLMNOPQRSTUVWXYZ"
-	codeOf := func(answer shown) string {
+	codeOf := func(answer loadedPage) string {
 		to, err := answer.Location()
 		if err != nil {
 			t.Fatalf("got %s with body %q, want a redirect with a code", answer.Status, answer.text)
@@ -88,7 +88,7 @@ func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
 
 	verifier := oauth2.GenerateVerifier()
 	page := laptop.open(m.commandLine(verifier, loopback+"&proof=form&step_up=device%3Dlaptops"))
-	m.wants("the confirmation", page, http.StatusOK, "laptops/C1")
+	m.wantPage("the confirmation", page, http.StatusOK, "laptops/C1")
 	answer, form := laptop.submit(page, nil)
 	if answer.StatusCode != http.StatusTemporaryRedirect {
 		t.Fatalf("status of the confirmation = %s, want 307 so that the browser posts the form to the CLI", answer.Status)
@@ -100,12 +100,12 @@ func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
 		t.Errorf("status for the CLI on the managed device = %d, want 200", got)
 	}
 	answer, _ = laptop.submit(page, map[string]string{login.ParamProof: ""})
-	m.wants("a form without the proof", answer, http.StatusBadRequest, "cannot be completed")
+	m.wantPage("a form without the proof", answer, http.StatusBadRequest, "cannot be completed")
 
 	// Even if the browser's session has the device, a CLI that could be running on another computer gets a
 	// separate session without it.
 	withDevice := func() {
-		m.wants("the browser", laptop.open(m.home.URL(nodetest.EchoHost,
+		m.wantPage("the browser", laptop.open(m.home.URL(nodetest.EchoHost,
 			"/.iapmesh/sign_in?rd=/managed&step_up=device%3Dlaptops")), http.StatusOK, served)
 	}
 	withDevice()
@@ -126,14 +126,14 @@ func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
 	if got := m.redeem(pasted[1], verifier, ""); got != http.StatusForbidden {
 		t.Errorf("status for a CLI with a pasted code = %d, want 403", got)
 	}
-	m.wants("the browser after that", laptop.visit("/managed"), http.StatusOK, served)
+	m.wantPage("the browser after that", laptop.visit("/managed"), http.StatusOK, served)
 
 	withDevice() // in another tab, while the page for the pasted code is open
 	answer, _ = laptop.submit(page, map[string]string{login.ParamProof: strings.Repeat("A", 26)})
-	m.wants("the old page", answer, http.StatusForbidden, "was not signed in")
-	m.wants("a pasted code that asks for the device", laptop.open(m.commandLine(verifier,
+	m.wantPage("the old page", answer, http.StatusForbidden, "was not signed in")
+	m.wantPage("a pasted code that asks for the device", laptop.open(m.commandLine(verifier,
 		"&step_up=device%3Dlaptops")), http.StatusForbidden, "cannot use your device")
-	m.wants("a pasted code that claims to take a form", laptop.open(m.commandLine(verifier, "&proof=form")),
+	m.wantPage("a pasted code that claims to take a form", laptop.open(m.commandLine(verifier, "&proof=form")),
 		http.StatusBadRequest, "not valid")
 }
 
@@ -149,7 +149,7 @@ func (f fromAddress) RoundTrip(r *http.Request) (*http.Response, error) {
 	return f.RoundTripper.RoundTrip(r)
 }
 
-func TestMCPClientGetsTheDeviceOnlyOnIt(t *testing.T) {
+func TestMCPClientGetsDeviceTrustOnlyOnThatDevice(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west")
 	m.Apply(strings.Replace(m.home.DeviceSettings(), "name: mesh\n", "name: mesh\ntrusted_proxies: [127.0.0.0/8]\n", 1))
@@ -159,7 +159,7 @@ func TestMCPClientGetsTheDeviceOnlyOnIt(t *testing.T) {
 	consent := func(config *oauth2.Config, says string) func() (*oauth2.Token, error) {
 		page := laptop.open(config.AuthCodeURL("s", oauth2.S256ChallengeOption(c.verifier),
 			oauth2.SetAuthURLParam("resource", m.home.URL(nodetest.EchoHost, "/mcp"))))
-		m.wants("the consent page", page, http.StatusOK, says)
+		m.wantPage("the consent page", page, http.StatusOK, says)
 		answer, _ := laptop.submit(page, map[string]string{"answer": "allow"})
 		to, err := answer.Location()
 		if err != nil {
@@ -178,23 +178,23 @@ func TestMCPClientGetsTheDeviceOnlyOnIt(t *testing.T) {
 		}
 	}
 	refreshed := func(old *oauth2.Token) *oauth2.Token {
-		return c.gets("a refresh", func() (*oauth2.Token, error) { return c.refresh(m.home, old) })
+		return c.requireTokens("a refresh", func() (*oauth2.Token, error) { return c.refresh(m.home, old) })
 	}
 
-	redeem := consent(c.at(m.home), "is treated as the managed device <strong>laptops/C1")
+	redeem := consent(c.oauthConfig(m.home), "is treated as the managed device <strong>laptops/C1")
 	own := c.http.Transport
 	c.http.Transport = fromAddress{own, "203.0.113.9"}
 	c.isRefused("the code at another address", redeem)
 	c.http.Transport = own
-	tokens := c.gets("the code on the device", redeem)
+	tokens := c.requireTokens("the code on the device", redeem)
 	calls("a local client", tokens, served)
 	c.http.Transport = fromAddress{own, "203.0.113.9"} // the laptop has moved to another network
 	calls("a local client after a refresh", refreshed(tokens), served)
 	c.http.Transport = own
 
-	hosted := c.at(m.home)
+	hosted := c.oauthConfig(m.home)
 	hosted.RedirectURL = "https://agent.example/callback"
-	tokens = c.gets("the code of a hosted client", consent(hosted, "It will be refused"))
+	tokens = c.requireTokens("the code of a hosted client", consent(hosted, "It will be refused"))
 	calls("a hosted client", tokens, needsDevice)
 	calls("a hosted client after a refresh", refreshed(tokens), needsDevice)
 }

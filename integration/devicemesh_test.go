@@ -119,13 +119,13 @@ func (m *deviceMesh) computer(certificate *tls.Certificate) *computer {
 }
 
 // loadedPage is an HTTP response with the text of its body.
-type shown struct {
+type loadedPage struct {
 	*http.Response
 	text string
 }
 
 // open visits a URL, and signs Ana in if necessary. It retries while the node is not yet able to respond.
-func (c *computer) open(address string) (page shown) {
+func (c *computer) open(address string) (page loadedPage) {
 	c.mesh.t.Helper()
 	c.mesh.Eventually("an answer from "+address, func() bool {
 		const user = "ana@example.com"
@@ -140,17 +140,17 @@ func (c *computer) open(address string) (page shown) {
 	return page
 }
 
-func readPage(resp *http.Response) shown {
+func readPage(resp *http.Response) loadedPage {
 	text, _ := io.ReadAll(resp.Body) // cannot fail, because the body is already in memory
 	resp.Body = io.NopCloser(strings.NewReader(string(text)))
 	_, words, _ := strings.Cut(string(text), "</style>")
 	if words == "" {
 		words = string(text)
 	}
-	return shown{resp, html.UnescapeString(words)}
+	return loadedPage{resp, html.UnescapeString(words)}
 }
 
-func (c *computer) visit(path string) shown {
+func (c *computer) visit(path string) loadedPage {
 	c.mesh.t.Helper()
 	return c.open(c.mesh.home.URL(nodetest.EchoHost, path))
 }
@@ -158,7 +158,7 @@ func (c *computer) visit(path string) shown {
 var confirmLink = regexp.MustCompile(`href="([^"]*)">Verify your identity`)
 
 // confirm follows the "Verify your identity" link on a step-up page.
-func (c *computer) confirm(page shown) shown {
+func (c *computer) confirm(page loadedPage) loadedPage {
 	c.mesh.t.Helper()
 	link := confirmLink.FindStringSubmatch(page.text)
 	if link == nil {
@@ -174,7 +174,7 @@ func (c *computer) confirm(page shown) shown {
 
 // followUntil visits address, and returns the first redirect target that contains text, without following
 // it.
-func (c *computer) until(text, address string) string {
+func (c *computer) followUntil(text, address string) string {
 	c.mesh.t.Helper()
 	c.stopAt = text
 	defer func() { c.stopAt = "" }()
@@ -188,7 +188,7 @@ func (c *computer) until(text, address string) string {
 
 // submit submits the only form on a page. It does not follow a redirect that delivers a code to a client
 // program.
-func (c *computer) submit(page shown, fields map[string]string) (answer shown, sent dev.Form) {
+func (c *computer) submit(page loadedPage, fields map[string]string) (answer loadedPage, sent dev.Form) {
 	c.mesh.t.Helper()
 	forms, err := dev.Forms(page.Response)
 	if err != nil || len(forms) != 1 {
@@ -209,7 +209,7 @@ func (c *computer) submit(page shown, fields map[string]string) (answer shown, s
 	return answer, forms[0]
 }
 
-func (m *deviceMesh) wants(what string, page shown, status int, text string) {
+func (m *deviceMesh) wantPage(what string, page loadedPage, status int, text string) {
 	m.t.Helper()
 	if page.StatusCode != status || !strings.Contains(page.text, text) {
 		m.t.Errorf("%s: want %d with %q, got %s at %s: %s", what, status, text, page.Status, page.Request.URL.Path,

@@ -29,16 +29,16 @@ const (
 	served      = `"served"`
 )
 
-func TestDeviceIsShownOnceAndCountsInEveryRegion(t *testing.T) {
+func TestDeviceIsCheckedOnceAndTrustedInEveryRegion(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west", "us-east")
 	laptop, far := m.computer(m.issue(m.laptops, "C02XK1")), m.In("us-east")
 
 	// A route that admits only managed devices starts the device check without a step-up page. Here, different
 	// nodes check the device and sign the user in.
-	m.wants("the first visit", laptop.open(far.URL(nodetest.EchoHost, "/managed/x?y")), http.StatusOK,
+	m.wantPage("the first visit", laptop.open(far.URL(nodetest.EchoHost, "/managed/x?y")), http.StatusOK,
 		"/managed/x?y")
-	m.wants("the other region", laptop.visit("/managed"), http.StatusOK, served)
+	m.wantPage("the other region", laptop.visit("/managed"), http.StatusOK, served)
 	laptop.open(m.home.URL(nodetest.FinanceHost, "/"))
 	laptop.open(m.home.URL(nodetest.SignInHost, "/"))
 	if n := laptop.prompts.Load(); n != 1 {
@@ -47,8 +47,8 @@ func TestDeviceIsShownOnceAndCountsInEveryRegion(t *testing.T) {
 
 	// A step-up is a new sign-in, so it checks the device again even though it only asks for MFA.
 	page := laptop.visit("/both?x")
-	m.wants("without a second factor", page, http.StatusForbidden, "step_up=mfa\"")
-	m.wants("after the button", laptop.confirm(page), http.StatusOK, "/both?x")
+	m.wantPage("without a second factor", page, http.StatusForbidden, "step_up=mfa\"")
+	m.wantPage("after the button", laptop.confirm(page), http.StatusOK, "/both?x")
 	if n := laptop.prompts.Load(); n != 2 {
 		t.Errorf("after the step-up, the browser was asked for a certificate %d times, want 2", n)
 	}
@@ -64,7 +64,7 @@ func TestDeviceIsShownOnceAndCountsInEveryRegion(t *testing.T) {
 	})
 }
 
-func TestOnlyACertificateOfTheAuthorityMakesADevice(t *testing.T) {
+func TestDeviceCheckAcceptsOnlyValidCertificatesFromItsAuthority(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west")
 	const invalid = "device certificate is not valid"
@@ -94,9 +94,9 @@ func TestOnlyACertificateOfTheAuthorityMakesADevice(t *testing.T) {
 	} {
 		c := m.computer(tc.certificate)
 		page := c.visit("/managed")
-		m.wants(name, page, http.StatusForbidden, needsDevice)
-		m.wants(name+", after the button", c.confirm(page), http.StatusForbidden, tc.page)
-		m.wants(name+", elsewhere", c.visit("/whoami"), http.StatusOK, "ana@example.com")
+		m.wantPage(name, page, http.StatusForbidden, needsDevice)
+		m.wantPage(name+", after the button", c.confirm(page), http.StatusForbidden, tc.page)
+		m.wantPage(name+", elsewhere", c.visit("/whoami"), http.StatusOK, "ana@example.com")
 	}
 
 	// This user first signs in on a route that requires no device.
@@ -105,22 +105,22 @@ func TestOnlyACertificateOfTheAuthorityMakesADevice(t *testing.T) {
 	if n := c.prompts.Load(); n != 0 {
 		t.Errorf("a route without a device rule caused %d certificate prompts, want 0", n)
 	}
-	m.wants("a laptop, after the button", c.confirm(c.visit("/managed?x")), http.StatusOK, "/managed?x")
-	m.wants("the page for trials", c.open(m.home.DeviceURL()), http.StatusOK, "laptops/C1")
+	m.wantPage("a laptop, after the button", c.confirm(c.visit("/managed?x")), http.StatusOK, "/managed?x")
+	m.wantPage("the page for trials", c.open(m.home.DeviceURL()), http.StatusOK, "laptops/C1")
 
 	// After the CA changes, neither the user's session nor a resumed TLS session may keep the old device
 	// trusted.
 	m.trust(newMDM(t, "Laptops"), "")
-	m.wants("after a change of the CA", c.visit("/managed"), http.StatusForbidden, needsDevice)
-	m.wants("the page for trials after it", c.open(m.home.DeviceURL()), http.StatusForbidden, invalid)
+	m.wantPage("after a change of the CA", c.visit("/managed"), http.StatusForbidden, needsDevice)
+	m.wantPage("the page for trials after it", c.open(m.home.DeviceURL()), http.StatusForbidden, invalid)
 }
 
-func TestListenerForDevicesIsTheSameForEveryHandshake(t *testing.T) {
+func TestOnlyDeviceListenerRequestsCertificateOnEveryHandshake(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west")
 	certificate := m.issue(m.laptops, "C1")
 	cache := tls.NewLRUClientSessionCache(8)
-	shake := func(address, name string) (asked *tls.CertificateRequestInfo, state tls.ConnectionState) {
+	handshake := func(address, name string) (asked *tls.CertificateRequestInfo, state tls.ConnectionState) {
 		d := tls.Dialer{Config: &tls.Config{
 			ServerName: name, InsecureSkipVerify: true, NextProtos: []string{"h2", "http/1.1"},
 			MaxVersion: tls.VersionTLS12, ClientSessionCache: cache, // in TLS 1.2, the session ticket is part of the handshake
@@ -139,14 +139,14 @@ func TestListenerForDevicesIsTheSameForEveryHandshake(t *testing.T) {
 
 	listen := m.home.Config().Listen
 	for _, name := range []string{nodetest.DeviceHost, nodetest.DeviceHost, nodetest.EchoHost, "other.example", ""} {
-		asked, state := shake(listen.Device, name)
+		asked, state := handshake(listen.Device, name)
 		if asked == nil || len(asked.AcceptableCAs) != 2 || state.DidResume || state.NegotiatedProtocol == "h2" {
 			t.Errorf("device listener with server name %q: certificate request = %v, resumed = %t, protocol = %q; want a request that names 2 CAs, no resumption, and no h2",
 				name, asked, state.DidResume, state.NegotiatedProtocol)
 		}
 	}
 	for _, name := range []string{nodetest.DeviceHost, nodetest.SignInHost, nodetest.EchoHost} {
-		if asked, _ := shake(listen.Proxy, name); asked != nil {
+		if asked, _ := handshake(listen.Proxy, name); asked != nil {
 			t.Errorf("server name %s: the proxy listener requests a client certificate, want only the device listener to",
 				name)
 		}
@@ -155,16 +155,16 @@ func TestListenerForDevicesIsTheSameForEveryHandshake(t *testing.T) {
 	// Send each listener a request that is meant for the other, as happens when a browser reuses an HTTP/2
 	// connection for another host.
 	c := m.computer(certificate)
-	check, err := url.Parse(c.until(login.PathDevice, m.home.URL(nodetest.EchoHost, "/managed")))
+	check, err := url.Parse(c.followUntil(login.PathDevice, m.home.URL(nodetest.EchoHost, "/managed")))
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.wants("at the port for users", c.open(m.home.URL(nodetest.DeviceHost, check.RequestURI())),
+	m.wantPage("at the port for users", c.open(m.home.URL(nodetest.DeviceHost, check.RequestURI())),
 		http.StatusMisdirectedRequest, "listen.device")
-	m.wants("an application at the port for devices", c.open(m.home.DeviceURL()+"/whoami"), http.StatusNotFound, "")
+	m.wantPage("an application at the port for devices", c.open(m.home.DeviceURL()+"/whoami"), http.StatusNotFound, "")
 }
 
-func TestNoHeaderMakesADevice(t *testing.T) {
+func TestDeviceCheckIgnoresClientCertificateHeaders(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west")
 	m.Apply(strings.Replace(m.home.DeviceSettings(), "name: mesh\n", "name: mesh\ntrusted_proxies: [127.0.0.0/8]\n", 1))
@@ -203,17 +203,17 @@ func TestRevokedDeviceFailsTheCheck(t *testing.T) {
 
 	listed := m.issue(m.laptops, "C2")
 	lost, other := m.computer(m.issue(m.laptops, "C1")), m.computer(listed)
-	m.wants("before", lost.visit("/managed"), http.StatusOK, served)
-	m.wants("the other laptop", other.visit("/managed"), http.StatusOK, served)
+	m.wantPage("before", lost.visit("/managed"), http.StatusOK, served)
+	m.wantPage("the other laptop", other.visit("/managed"), http.StatusOK, served)
 
 	revoke(false)
-	m.wants("after a revocation", lost.visit("/managed"), http.StatusOK, served)
+	m.wantPage("after a revocation", lost.visit("/managed"), http.StatusOK, served)
 	if a, b := lost.prompts.Load(), other.prompts.Load(); a != 2 || b != 1 {
 		t.Errorf("the revoked laptop was checked %d times and the other laptop %d times, want 2 and 1", a, b)
 	}
 
 	revoke(true)
-	m.wants("after a block", lost.confirm(lost.visit("/managed")), http.StatusForbidden, blocked)
+	m.wantPage("after a block", lost.confirm(lost.visit("/managed")), http.StatusForbidden, blocked)
 
 	// While the CRL is unavailable, existing sessions keep working, but no new device is accepted.
 	var list atomic.Pointer[[]byte]
@@ -225,8 +225,8 @@ func TestRevokedDeviceFailsTheCheck(t *testing.T) {
 	defer lists.Close()
 	m.trust(m.laptops, "crl_url: "+lists.URL+"/missing.crl")
 	third := m.computer(m.issue(m.laptops, "C3"))
-	m.wants("without a list", third.confirm(third.visit("/managed")), http.StatusForbidden, "cannot be checked")
-	m.wants("a session without a list", other.visit("/managed"), http.StatusOK, served)
+	m.wantPage("without a list", third.confirm(third.visit("/managed")), http.StatusForbidden, "cannot be checked")
+	m.wantPage("a session without a list", other.visit("/managed"), http.StatusOK, served)
 
 	der, err := m.laptops.CRL(1, time.Now().Add(-time.Minute), time.Now().Add(time.Hour), listed.Leaf.SerialNumber)
 	if err != nil {
@@ -235,25 +235,25 @@ func TestRevokedDeviceFailsTheCheck(t *testing.T) {
 	list.Store(&der)
 	m.trust(m.laptops, "crl_url: "+lists.URL+"/now.crl")
 	m.Eventually("the mesh has fetched the CRL", func() bool { return third.open(m.home.DeviceURL()).StatusCode == http.StatusOK })
-	m.wants("on the list", other.confirm(other.visit("/managed")), http.StatusForbidden, blocked)
-	m.wants("not on the list", third.confirm(third.visit("/managed")), http.StatusOK, served)
+	m.wantPage("on the list", other.confirm(other.visit("/managed")), http.StatusForbidden, blocked)
+	m.wantPage("not on the list", third.confirm(third.visit("/managed")), http.StatusOK, served)
 }
 
 func TestDeviceIsIdentifiedByDNSName(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west")
 	c := m.computer(m.issue(m.laptops, "", func(c *x509.Certificate) { c.DNSNames = []string{"WS1.corp.test"} }))
-	m.wants("by common name", c.open(m.home.DeviceURL()), http.StatusForbidden, "set id: san_dns")
+	m.wantPage("by common name", c.open(m.home.DeviceURL()), http.StatusForbidden, "set id: san_dns")
 
 	m.trust(m.laptops, "id: san_dns")
-	m.wants("by DNS name", c.open(m.home.DeviceURL()), http.StatusOK, "laptops/WS1.corp.test")
-	m.wants("the route", c.visit("/managed"), http.StatusOK, served)
+	m.wantPage("by DNS name", c.open(m.home.DeviceURL()), http.StatusOK, "laptops/WS1.corp.test")
+	m.wantPage("the route", c.visit("/managed"), http.StatusOK, served)
 
 	unnamed := m.computer(m.issue(m.laptops, "C1"))
-	m.wants("without a DNS name", unnamed.open(m.home.DeviceURL()), http.StatusForbidden, "it has no san_dns")
+	m.wantPage("without a DNS name", unnamed.open(m.home.DeviceURL()), http.StatusForbidden, "it has no san_dns")
 }
 
-func TestLeaderFollowsDeltaCRLOfCertificateShownToAnotherNode(t *testing.T) {
+func TestDeltaCRLRevokesDeviceCheckedAtAnotherNode(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west", "us-east")
 	now, serial := m.Now(), big.NewInt(0x13)
@@ -278,5 +278,5 @@ func TestLeaderFollowsDeltaCRLOfCertificateShownToAnotherNode(t *testing.T) {
 	m.Eventually("the device is refused", func() bool {
 		return strings.Contains(lost.open(m.In("us-east").DeviceURL()).text, "its CA has revoked")
 	})
-	m.wants("another device", m.computer(m.issue(m.laptops, "C2")).visit("/managed"), http.StatusOK, served)
+	m.wantPage("another device", m.computer(m.issue(m.laptops, "C2")).visit("/managed"), http.StatusOK, served)
 }

@@ -34,7 +34,7 @@ func diagnose(t *testing.T, mesh *nodetest.Mesh) (checks []*iapmeshv1.Check) {
 	return checks
 }
 
-func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
+func TestDialOutProxyServesItsRegion(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu, us := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
@@ -43,7 +43,7 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 		t.Errorf("compatibility status = %s, want it to list the feature dial-out", used)
 	}
 
-	connects := func(nodes uint32) {
+	awaitConnections := func(nodes uint32) {
 		t.Helper()
 		mesh.Eventually(fmt.Sprintf("it is connected to %d nodes", nodes), func() bool {
 			return slices.ContainsFunc(mesh.Status().Nodes, func(n *iapmeshv1.NodeStatus) bool {
@@ -52,9 +52,9 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 		})
 	}
 
-	connects(1) // us-east has no route to the plant yet
-	onlyIn(mesh, "plant")
-	connects(2)
+	awaitConnections(1) // us-east has no route to the plant yet
+	pinUpstreamsToRegion(mesh, "plant")
+	awaitConnections(2)
 
 	ana := eu.SignIn("ana@example.com")
 	for _, region := range []*nodetest.Region{eu, us} {

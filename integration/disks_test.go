@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func hangs(r *nodetest.Region, folder string) string {
+func stalledDiskText(r *nodetest.Region, folder string) string {
 	return "the disk holding " + filepath.Join(r.DataDir(), folder) + " is stalled"
 }
 
@@ -45,7 +45,7 @@ func awaitAnotherLeader(mesh *nodetest.Mesh, oldID string) {
 	})
 }
 
-func TestALeaderWhoseDiskHangsIsReplacedAndEnds(t *testing.T) {
+func TestLeaderWithStalledDiskIsReplacedAndCanStop(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu", "us", "ap")
 	old := mesh.Leader()
@@ -71,7 +71,7 @@ func TestALeaderWhoseDiskHangsIsReplacedAndEnds(t *testing.T) {
 	}
 }
 
-func TestALeaderWhoseSpoolHangsStepsDownAndComesBack(t *testing.T) {
+func TestLeaderWithStalledSpoolStepsDownAndRecovers(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu", "us", "ap")
 	old, follower := mesh.Leader(), mesh.Follower()
@@ -85,8 +85,8 @@ func TestALeaderWhoseSpoolHangsStepsDownAndComesBack(t *testing.T) {
 	repairSpool, repairLog := old.HangDisk(identity.SpoolDir), follower.HangDisk(node.RaftDir)
 	awaitAnotherLeader(mesh, oldID)
 	for r, folder := range map[*nodetest.Region]string{old: identity.SpoolDir, follower: node.RaftDir} {
-		awaitWarning(mesh, r, hangs(r, folder))
-		if why := r.Unready(); !strings.Contains(why, hangs(r, folder)) {
+		awaitWarning(mesh, r, stalledDiskText(r, folder))
+		if why := r.Unready(); !strings.Contains(why, stalledDiskText(r, folder)) {
 			t.Errorf("/readyz of %s = %q, want it to report the stalled disk", r.Name, why)
 		}
 		mesh.Eventually(r.Name+" refuses its users", func() bool {
@@ -107,7 +107,7 @@ func TestALeaderWhoseSpoolHangsStepsDownAndComesBack(t *testing.T) {
 	}
 }
 
-func TestNodesWithoutAVoteWhoseDisksHang(t *testing.T) {
+func TestNonVotersReportStalledDisksAndFailClosed(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu")
 	key := mesh.IssueKey("logs", func(r *iapmeshv1.IssueKeyRequest) {
@@ -120,16 +120,16 @@ func TestNodesWithoutAVoteWhoseDisksHang(t *testing.T) {
 	repairs := []func(){home.HangDisk(node.CollectDir), aggregator.HangDisk(node.CollectDir)}
 	proxy.HangDisk("replica") // the proxy can still record decisions, but cannot store changes
 	mesh.RevokeWithoutWaiting(bob)
-	awaitWarning(mesh, proxy, hangs(proxy, "replica"))
+	awaitWarning(mesh, proxy, stalledDiskText(proxy, "replica"))
 	mesh.Eventually("the proxy no longer serves the revoked user", func() bool {
 		return bob.Poll(proxy, nodetest.EchoHost, "/whoami") == http.StatusServiceUnavailable
 	})
 	mesh.RevokeNodeWithoutWaiting("px-1")
 
-	awaitWarning(mesh, home, hangs(home, node.CollectDir))
-	awaitWarning(mesh, aggregator, hangs(aggregator, node.CollectDir))
+	awaitWarning(mesh, home, stalledDiskText(home, node.CollectDir))
+	awaitWarning(mesh, aggregator, stalledDiskText(aggregator, node.CollectDir))
 	home.Serves(ana, http.StatusOK) // the audit records wait in the spool
-	if why := aggregator.Unready(); !strings.Contains(why, hangs(aggregator, node.CollectDir)) {
+	if why := aggregator.Unready(); !strings.Contains(why, stalledDiskText(aggregator, node.CollectDir)) {
 		t.Errorf("/readyz of the aggregator = %q, want it to report the stalled disk", why)
 	}
 

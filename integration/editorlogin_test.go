@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func (m *ssoMesh) nameEditors(zone string, entries ...string) {
+func (m *ssoMesh) setZoneEditors(zone string, entries ...string) {
 	m.t.Helper()
 	m.Apply(fmt.Sprintf("{kind: Zone, name: %s, editors: {hosts: [%[1]s.example.com], groups: [%s]}}",
 		zone, strings.Join(entries, ", ")))
@@ -34,7 +34,7 @@ func (a *ssoAdmin) isOnlyEditorOf(zones ...string) {
 	}
 }
 
-func TestEditorLogin(t *testing.T) {
+func TestZoneEditorLoginGrantsOnlyItsZones(t *testing.T) {
 	t.Parallel()
 	const (
 		person = "mallory@example.com"
@@ -42,17 +42,17 @@ func TestEditorLogin(t *testing.T) {
 	)
 	mesh, ctx := startCIMesh(t, "eu-west"), t.Context()
 	mesh.SetConsoleRoles(ssoRoles)
-	mesh.nameEditors("shop", "dev/finance", "email:dev/"+person, "service/apply")
-	mesh.nameEditors("wiki", "email:dev/"+person)
+	mesh.setZoneEditors("shop", "dev/finance", "email:dev/"+person, "service/apply")
+	mesh.setZoneEditors("wiki", "email:dev/"+person)
 
 	editor, viewer, job := mesh.login(person), mesh.login(ssoViewer), mesh.job(mesh.token())
 	editor.isOnlyEditorOf("shop", "wiki")
 	job.isOnlyEditorOf("shop")
-	if d := mesh.recorded(person, "admin.login", audit.Allow).Detail; d["role"] != "editor" || d["zones"] != "shop, wiki" {
+	if d := mesh.awaitAuditRecord(person, "admin.login", audit.Allow).Detail; d["role"] != "editor" || d["zones"] != "shop, wiki" {
 		t.Errorf("details of the login's audit record = %v, want the role editor and the zones \"shop, wiki\"", d)
 	}
 
-	_, err := profile.Unary(ctx, mesh.stored().client, iapmeshv1.AdminServiceClient.IssueAdmin,
+	_, err := profile.Unary(ctx, mesh.storedAdmin().client, iapmeshv1.AdminServiceClient.IssueAdmin,
 		&iapmeshv1.IssueAdminRequest{Name: "team", Role: iapmeshv1.AdminRole_ADMIN_ROLE_EDITOR,
 			Csr: must.Get(keyring.NewCSR(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))))})
 	wantErrorWith(t, err, "choose viewer, operator or owner")
@@ -82,7 +82,7 @@ func TestEditorLogin(t *testing.T) {
 	mesh.deactivate(mesh.home, ssoViewer)
 	viewer.hasEnded("it was revoked")
 
-	mesh.nameEditors("shop")
+	mesh.setZoneEditors("shop")
 	editor.isOnlyEditorOf("wiki")
 	wantErrorWith(t, job.read(), "the editors of the Zone")
 	mesh.refuses(mesh.token(), "must have a role")
@@ -116,10 +116,10 @@ func checkEditorInManyGroups(t *testing.T, mesh *ssoMesh) {
 		short = append(short, fmt.Sprint("big/team-", i), fmt.Sprintf("big/strangers-%0100d", i))
 		long = append(long, fmt.Sprintf("big/other-%0100d", i))
 	}
-	mesh.nameEditors("shop", short...)
+	mesh.setZoneEditors("shop", short...)
 	mesh.use(login()).isOnlyEditorOf("shop")
 
-	mesh.nameEditors("shop", long...)
+	mesh.setZoneEditors("shop", long...)
 	wantErrorWith(t, errorOfLogin(login()), "You are in too many groups", "40 of your groups")
 
 	// An owner can always sign in, however many of the owner's groups are zone editors.

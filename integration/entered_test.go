@@ -91,7 +91,7 @@ func notForEntrance(err error) bool {
 	return err != nil && strings.Contains(err.Error(), peer.ErrNotForEntrance.Error())
 }
 
-func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
+func TestEntranceAcceptsOnlyProtocolsAndRPCsThatSitesNeed(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu, us := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
@@ -106,7 +106,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	as := func(r *nodetest.Region, via peer.Via) (*identity.Identity, *peer.Dialer) {
+	dialerOf := func(r *nodetest.Region, via peer.Via) (*identity.Identity, *peer.Dialer) {
 		c := r.Config()
 		id, err := identity.Read(t.Context(), c.SealedDirectory())
 		if err != nil {
@@ -120,7 +120,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 	}
 
 	for _, caller := range []*nodetest.Region{plant, eu, us, private} {
-		_, d := as(caller, client.Dial)
+		_, d := dialerOf(caller, client.Dial)
 		for _, proto := range allProtocols(t) {
 			_, needed := neededBySites[proto]
 			c, err := d.Dial(t.Context(), proto, control, "")
@@ -140,7 +140,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 		}
 	}
 
-	_, site := as(plant, client.Dial)
+	_, site := dialerOf(plant, client.Dial)
 	for _, proto := range []string{peer.ProtoJoin, peer.ProtoAudit, peer.ProtoMesh} {
 		conn, err := grpc.NewClient("passthrough:///x", site.DialOptions(proto, control)...)
 		if err != nil {
@@ -169,7 +169,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 
 	// On the join protocol, which needs no certificate, the entrance refuses requests on behalf of a node that
 	// does not dial out.
-	id, d := as(us, client.Dial)
+	id, d := dialerOf(us, client.Dial)
 	c, err := d.Dial(t.Context(), peer.ProtoJoin, control, "")
 	if err != nil {
 		t.Fatal(err)
@@ -226,7 +226,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 	// Only a public proxy, which users connect to, may tell a control node the source address of a tunnelled
 	// connection.
 	for _, caller := range []*nodetest.Region{us, private, plant} {
-		_, d := as(caller, nil)
+		_, d := dialerOf(caller, nil)
 		c, err := d.Dial(t.Context(), peer.ProtoEntered, control, eu.API())
 		if err != nil {
 			t.Fatal(err)

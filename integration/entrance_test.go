@@ -57,7 +57,7 @@ func behindBalancer(r *nodetest.Region) func(client string) (net.Conn, error) {
 // startEgressProxy starts an HTTP proxy for sites.test:443 that also acts as the load balancer in front of
 // the mesh. It reports 203.0.113.7 as the client address, and uses the first mesh proxy that accepts the
 // connection.
-func startWayOut(t *testing.T, proxies ...*nodetest.Region) (url string) {
+func startEgressProxy(t *testing.T, proxies ...*nodetest.Region) (url string) {
 	var backends []func(string) (net.Conn, error)
 	for _, r := range proxies {
 		backends = append(backends, behindBalancer(r))
@@ -84,12 +84,12 @@ func startWayOut(t *testing.T, proxies ...*nodetest.Region) (url string) {
 	return s.URL
 }
 
-func TestASiteNeedsOneName(t *testing.T) {
+func TestSiteWorksThroughEntranceBehindHTTPProxy(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu, first, second := mesh.In("eu-west"), mesh.AddNode("first", "proxy"), mesh.AddNode("second", "proxy")
-	way := startWayOut(t, first, second)
-	env := node.Env{Getenv: func(name string) string { return map[string]string{"HTTPS_PROXY": way}[name] }}
+	egressProxy := startEgressProxy(t, first, second)
+	env := node.Env{Getenv: func(name string) string { return map[string]string{"HTTPS_PROXY": egressProxy}[name] }}
 
 	check := func(pin [32]byte) error { return node.CheckEntrance(t.Context(), "sites.test", pin, env) }
 	if err := check(mesh.BootstrapPin()); err == nil || !strings.Contains(err.Error(), "it is disabled") {
@@ -112,7 +112,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 	}
 
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: key, DialOut: true, Entrance: "sites.test",
-		HTTPSProxy: way})
+		HTTPSProxy: egressProxy})
 	ana := eu.SignIn("ana@example.com")
 	for _, region := range []*nodetest.Region{eu, first, second} {
 		if echo := region.EventuallyServes(ana); echo.ServedBy != "plant" {
@@ -213,7 +213,7 @@ func warningsOf(t *testing.T, mesh *nodetest.Mesh, yaml string) (warnings string
 	return warnings
 }
 
-func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
+func TestDisablingEntranceClosesItsConnections(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
@@ -259,7 +259,7 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 	})
 }
 
-func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
+func TestEntranceRateLimitsEachCallerSeparately(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	front := mesh.AddNode("front", "proxy")
@@ -284,10 +284,10 @@ func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
 		}
 	}
 
-	eager := from("203.0.113.7")
+	flooder := from("203.0.113.7")
 	var err error
 	for i := 0; i < 1000 && err == nil; i++ {
-		err = eager()
+		err = flooder()
 	}
 	if err == nil || !strings.Contains(err.Error(), "too many attempts") {
 		t.Fatalf("after up to 1000 calls from one address: got error %v, want \"too many attempts\"", err)

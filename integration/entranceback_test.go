@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestASiteFindsARestoredMeshAtTheEntrance(t *testing.T) {
+func TestSiteReconnectsToRestoredMeshThroughEntrance(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")

@@ -42,7 +42,7 @@ func TestWarningsBeforeCertificatesExpire(t *testing.T) {
 	awaitWarnings(t, mesh)
 }
 
-func TestHalfRenewedCertificateIsAWarning(t *testing.T) {
+func TestCertificateRenewedWithoutItsKeyCausesWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	home := mesh.In("eu-west")

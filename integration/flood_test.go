@@ -12,7 +12,7 @@ import (
 
 // A user's sign-out carries proof that the session existed. A stolen proxy that repeats a call is soon
 // rate-limited, because every node has to store what the proxy writes.
-func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
+func TestStolenProxyCannotFloodReplicatedState(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -31,10 +31,10 @@ func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
 
 	edge.Stop()
 
-	taken := 0
+	accepted := 0
 	err := callAs(t.Context(), edge.DataDir(),
 		func(ctx context.Context, c iapmeshv1.MeshServiceClient) error {
-			for ; taken < 1000; taken++ {
+			for ; accepted < 1000; accepted++ {
 				if _, err := c.Confirm(ctx, &iapmeshv1.ConfirmRequest{}); err != nil {
 					return err
 				}
@@ -42,6 +42,6 @@ func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
 			return nil
 		})
 	if !fault.Is(err, fault.Exhausted) {
-		t.Errorf("after %d accepted calls: got error %v, want Exhausted", taken, err)
+		t.Errorf("after %d accepted calls: got error %v, want Exhausted", accepted, err)
 	}
 }

@@ -24,7 +24,7 @@ import (
 func rotateSessionKeys(mesh *nodetest.Mesh) {
 	old := mesh.RotateSigningKeys()
 	mesh.Eventually("the session keys are replaced", func() bool {
-		return replaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION)
+		return allKeysReplaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION)
 	})
 	awaitAllChanges(mesh)
 }
@@ -59,7 +59,7 @@ func readCopy(t *testing.T, r *nodetest.Region) *keyring.Snapshot {
 	return must.Get(state.Build(entries, at)).Keyring
 }
 
-func TestProxyAcceptsSessionsWithoutHearingOfPromotion(t *testing.T) {
+func TestProxyAcceptsSessionsWithoutLearningOfKeyActivation(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	holder, other := mesh.AddNode("holder", "proxy"), mesh.AddNode("other", "proxy")
@@ -114,7 +114,7 @@ func TestRestoreCollectsRevocationsFromFilteredCopy(t *testing.T) {
 	mesh.Eventually("the witness has reported the revoked user to the restored mesh", func() bool { return mesh.Pending().Revoked.GetUsers() == 1 })
 	mesh.Confirm("holder-1")
 	awaitSignIn(mesh, witness)
-	blocks(t, mesh, witness, "bob@example.com")
+	requireSignInBlocked(t, mesh, witness, "bob@example.com")
 
 	record := stolen.Node()
 	if record.State != iapmeshv1.NodeState_NODE_STATE_REVOKED {

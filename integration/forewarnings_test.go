@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestAFullDiskIsAWarningUntilThereIsRoom(t *testing.T) {
+func TestNearlyFullDiskWarnsUntilSpaceIsFreed(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	home := mesh.In("eu-west")
@@ -21,7 +21,7 @@ func TestAFullDiskIsAWarningUntilThereIsRoom(t *testing.T) {
 	awaitWarnings(t, mesh)
 }
 
-func TestANodeWithoutGossipIsAWarningUntilItHasIt(t *testing.T) {
+func TestNodeWithoutGossipWarnsUntilGossipIsEnabled(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	second := mesh.AddNodeWith("second", nodetest.NodeOptions{Region: "eu-west"})

@@ -19,31 +19,31 @@ import (
 // loseCommits makes a mesh of three control nodes lose whatever is committed during do. The node away is
 // down during do, the Raft log of rolledBack is rolled back afterwards, and ahead, the only node that still
 // has the commits, is stopped.
-func forget(t *testing.T, ahead, putBack, away *nodetest.Region, do func()) {
+func loseCommits(t *testing.T, ahead, rolledBack, away *nodetest.Region, do func()) {
 	t.Helper()
-	log, copied := filepath.Join(putBack.DataDir(), "raft"), filepath.Join(t.TempDir(), "raft")
+	log, copied := filepath.Join(rolledBack.DataDir(), "raft"), filepath.Join(t.TempDir(), "raft")
 
-	putBack.Stop()
+	rolledBack.Stop()
 	if err := os.CopyFS(copied, os.DirFS(log)); err != nil {
 		t.Fatal(err)
 	}
 	away.Stop()
-	putBack.Start()
+	rolledBack.Start()
 
 	do()
 
 	ahead.Stop()
-	putBack.Stop()
+	rolledBack.Stop()
 	if err := errors.Join(os.RemoveAll(log), os.CopyFS(log, os.DirFS(copied))); err != nil {
 		t.Fatal(err)
 	}
-	putBack.Start()
+	rolledBack.Start()
 	away.Start()
 }
 
 // One control node's disk is rolled back while another node is down, so the mesh loses the commit that
 // blocked a user. The third node still has that commit, and the block is restored from it.
-func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
+func TestBlockFromLostCommitsIsRestoredFromSurvivingNode(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	ahead, away := mesh.In("eu-west"), mesh.In("ap-south")
@@ -51,7 +51,7 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 	ana, mallory := ahead.SignIn("ana@example.com"), ahead.SignIn("mallory@example.com")
 
 	var term uint64
-	forget(t, ahead, mesh.In("us-east"), away, func() {
+	loseCommits(t, ahead, mesh.In("us-east"), away, func() {
 		elsewhere, atProxy := ahead.SignIn("mallory@example.com"), ahead.SignIn("mallory@example.com")
 		mesh.Block(mallory.Subject)
 		ahead.EventuallyRefuses(elsewhere) // use separate sessions, because a browser drops a session that is refused
@@ -97,13 +97,13 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 }
 
 // The control node that has the lost commits never returns, so the block is restored from the audit log.
-func TestWhoWasBlockedByForgottenCommitsIsBlockedByTheTrail(t *testing.T) {
+func TestBlockFromLostCommitsIsRestoredFromAuditLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	archive, away := mesh.In("eu-west"), mesh.In("ap-south")
 	ana, mallory := archive.SignIn("ana@example.com"), archive.SignIn("mallory@example.com")
 
-	forget(t, mesh.In("us-east"), archive, away, func() {
+	loseCommits(t, mesh.In("us-east"), archive, away, func() {
 		mesh.Block(mallory.Subject)
 		mesh.Eventually("the audit log has the block", func() bool {
 			return slices.ContainsFunc(mesh.AuditLog(time.Now().Add(-time.Hour)), func(d keyring.Denial) bool {
@@ -118,7 +118,7 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedByTheTrail(t *testing.T) {
 
 // The first leader after the loss cannot reach an audit log, and reuses the indexes of the lost commits. A
 // later leader must still detect the loss.
-func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
+func TestLaterLeaderFindsLostCommitsInAuditLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	archive, away := mesh.In("eu-west"), mesh.In("ap-south")
@@ -127,7 +127,7 @@ func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
 	copies := mesh.AddNode("vault", "aggregator")
 
 	var lostUntil uint64
-	forget(t, archive, mesh.In("us-east"), away, func() {
+	loseCommits(t, archive, mesh.In("us-east"), away, func() {
 		mesh.Block(mallory.Subject)
 		lostUntil = mesh.Status().Revision.Index
 		mesh.Eventually("the second aggregator has the audit record of the block", func() bool {

@@ -16,7 +16,7 @@ import (
 )
 
 // snapshotHasKey saves a snapshot, and reports whether it has an entry at path.
-func savedAt(mesh *nodetest.Mesh, path string) bool {
+func snapshotHasKey(mesh *nodetest.Mesh, path string) bool {
 	return slices.ContainsFunc(mesh.Open(mesh.Save(rand.Text())).Entries,
 		func(e snapshotfile.Entry) bool { return e.Key == path })
 }
@@ -29,13 +29,13 @@ func awaitFormer(mesh *nodetest.Mesh, ids ...string) {
 		mesh.OutlastSilence()
 	}
 	for _, id := range ids {
-		mesh.Eventually("the node's record is moved to the former nodes", func() bool { return savedAt(mesh, state.FormerPath(id)) })
+		mesh.Eventually("the node's record is moved to the former nodes", func() bool { return snapshotHasKey(mesh, state.FormerPath(id)) })
 	}
 }
 
 // The aggregator is not a control node, so it knows the former node only if its replication stream includes
 // that node's record.
-func TestAnAggregatorStillTakesTheRecordsOfAFormerNode(t *testing.T) {
+func TestAggregatorAcceptsLateAuditRecordsFromFormerNode(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	aggregator := mesh.AddNodeWith("agg", nodetest.NodeOptions{Region: "us", Roles: []string{"aggregator"},

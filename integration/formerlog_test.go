@@ -80,7 +80,7 @@ func (r *receivers) has(e export.Config, text string) bool {
 	return bytes.Contains(r.got[e.Name], []byte(text))
 }
 
-func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
+func TestFormerNodeAuditLogIsVerifiedExportedAndRestored(t *testing.T) {
 	t.Parallel()
 	siem := startReceivers(t)
 	mesh := nodetest.Start(t, "eu-west")
@@ -104,13 +104,13 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 	awaitFormer(mesh, id, stolenID)
 
 	// The aggregator in eu-west has only copies of these records.
-	proved := func(when string) {
+	awaitVerified := func(when string) {
 		mesh.Eventually("the proof "+when, func() bool {
 			proof := scenario.ProveLog(t, mesh, id)
 			return proof.Complete && len(proof.Runs) > 0 && proof.Runs[0].Proved > 1
 		})
 	}
-	proved("after the move")
+	awaitVerified("after the move")
 
 	aggregator.Stop()
 	aggregator.Configure(func(c *node.Config) { c.Audit.Export = siem.exports })
@@ -137,11 +137,11 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 	control.Rebootstrap(saved, keyring.Denial{Kind: keyring.DenyNode, Value: stolenID, Source: keyring.FromAuditLog})
 	control.Start()
 	mesh.Confirm(stays.Config().Name)
-	proved("in the new mesh")
+	awaitVerified("in the new mesh")
 
 	for path, want := range map[string]bool{state.FormerPath(id): true, state.NodePath(id): false,
 		state.FormerPath(stolenID): false, state.NodePath(stolenID): true} {
-		if savedAt(mesh, path) != want {
+		if snapshotHasKey(mesh, path) != want {
 			t.Errorf("the restored mesh has an entry at %s = %t, want %v", path, !want, want)
 		}
 	}

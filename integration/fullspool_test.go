@@ -20,7 +20,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
+func TestMeshRecoversWhenAllAuditSpoolsAreFull(t *testing.T) {
 	t.Parallel()
 	ctx, m := t.Context(), nodetest.Start(t, "eu-west", "us-east", "ap-south")
 

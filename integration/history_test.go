@@ -24,7 +24,7 @@ import (
 
 // An operator who finds the raft directory damaged deletes it, and the leader then sends the node the state
 // again.
-func TestAControlNodeComesBackWithoutItsState(t *testing.T) {
+func TestControlNodeRecoversFromDeletedRaftDirectory(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	empty := mesh.In("eu-west") // this node created the mesh, and the others joined later
@@ -70,7 +70,7 @@ func awaitReach(mesh *nodetest.Mesh, r *nodetest.Region, before uint64) {
 // One control node's virtual machine is rolled back to an earlier snapshot while a second node is down, and
 // then the third node stops. Neither of the two nodes that then run knows that Bob was blocked in the
 // meantime, so they must not elect a leader.
-func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
+func TestRolledBackDiskDoesNotUnblockUser(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	whole, rolled, away := mesh.In("eu-west"), mesh.In("us-east"), mesh.In("ap-south")
@@ -122,7 +122,7 @@ func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
 		for _, r := range mesh.Regions() {
 			r.AwaitReady()
 			r.EventuallyRefuses(bob)
-			blocks(t, mesh, r, "bob@example.com")
+			requireSignInBlocked(t, mesh, r, "bob@example.com")
 		}
 		rolled.Stop()
 		rolled.Start()

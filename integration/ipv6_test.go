@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestAMeshOverIPv6(t *testing.T) {
+func TestMeshWorksOverIPv6(t *testing.T) {
 	t.Parallel()
 	if l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "[::1]:0"); err != nil {
 		t.Skip("this machine has no IPv6")
@@ -67,7 +67,7 @@ func TestAMeshOverIPv6(t *testing.T) {
 		"elsewhere with brackets": {"2001:db8:1::1", "[2001:db8:3::7]:51000", 403, ""},
 	} {
 		client := ana.Client(func(ctx context.Context) (net.Conn, error) {
-			return balanced(ctx, tc.from, eu.Config().Advertise.Proxy)
+			return dialWithProxyHeader(ctx, tc.from, eu.Config().Advertise.Proxy)
 		})
 		r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, eu.URL(nodetest.EchoHost, "/whoami"), nil)
 		if err != nil {
@@ -91,7 +91,7 @@ func TestAMeshOverIPv6(t *testing.T) {
 	}
 
 	plain := http.Transport{DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
-		return balanced(ctx, "2001:db8:2::7", address)
+		return dialWithProxyHeader(ctx, "2001:db8:2::7", address)
 	}}
 	at := strings.Replace(eu.Config().Listen.HTTP, "[::]", "[::1]", 1)
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+at+"/a", nil)
@@ -111,7 +111,7 @@ func TestAMeshOverIPv6(t *testing.T) {
 
 // dialWithProxyHeader connects to address as a load balancer would, and sends a PROXY header that names the
 // user's IP address.
-func balanced(ctx context.Context, user, address string) (net.Conn, error) {
+func dialWithProxyHeader(ctx context.Context, user, address string) (net.Conn, error) {
 	c, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	if err == nil {
 		_, err = io.WriteString(c, "PROXY TCP6 "+user+" 2001:db8::1 51000 443\r\n")

@@ -69,7 +69,7 @@ func (j *joiners) join(
 // record returns the leader's record of the key, and the nodes that joined with it.
 func (j *joiners) record() *iapmeshv1.GetKeyResponse { return j.mesh.Key(j.secret.ID()) }
 
-func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
+func TestConcurrentJoinsDoNotExceedKeyMaxUses(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	j := newJoiners(t, mesh, 3)
@@ -124,7 +124,7 @@ func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
 }
 
 // A join that is in progress when the leader is lost still succeeds, and consumes only one use of the key.
-func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
+func TestJoinsSucceedWhenLeaderIsLost(t *testing.T) {
 	t.Parallel()
 	const many = 8
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -174,7 +174,7 @@ func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
 
 // A joining node's clock matters only for validating the server's certificate. If the clock is too far off,
 // the error says so.
-func TestJoiningWithAWrongClock(t *testing.T) {
+func TestJoinToleratesSmallClockSkewAndExplainsLargeSkew(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	j := newJoiners(t, mesh, 0)
@@ -201,24 +201,24 @@ func TestJoiningWithAWrongClock(t *testing.T) {
 }
 
 // cancelOnLog is a log writer that cancels a context when a line contains the given text.
-type endsAt struct {
+type cancelOnLog struct {
 	text string
 	end  func()
 }
 
-func (e endsAt) Write(line []byte) (int, error) {
+func (e cancelOnLog) Write(line []byte) (int, error) {
 	if strings.Contains(string(line), e.text) {
 		e.end()
 	}
 	return len(line), nil
 }
 
-func TestANodeThatWaitsToReplaceAnotherSaysWhy(t *testing.T) {
+func TestJoinWaitingToReplaceNodeLogsReason(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 	defer cancel()
-	j := &joiners{mesh, mesh.NewSecret(), endsAt{"replaces it once it has been silent for 1h", cancel}}
+	j := &joiners{mesh, mesh.NewSecret(), cancelOnLog{"replaces it once it has been silent for 1h", cancel}}
 	mesh.Issue("fleet", j.secret.PublicKey(), func(r *iapmeshv1.IssueKeyRequest) {
 		r.MaxUses, r.ReplaceAfter = new(uint32), durationpb.New(time.Hour)
 	})
@@ -231,7 +231,7 @@ func TestANodeThatWaitsToReplaceAnotherSaysWhy(t *testing.T) {
 	}
 }
 
-func TestARebuiltControlNodeReplacesTheOldOneAndVotes(t *testing.T) {
+func TestRebuiltControlNodeReplacesOldVoter(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("controls", func(r *iapmeshv1.IssueKeyRequest) {

@@ -28,7 +28,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
+func TestRejectedJoinsDoNotConsumeRateLimitOfValidNodes(t *testing.T) {
 	t.Parallel()
 	mesh, platform := nodetest.Start(t, "eu-west"), platformtest.Start(t)
 	secret := mesh.NewSecret()
@@ -86,7 +86,7 @@ func (f onLimit) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
+func TestJoinThroughEntranceRequiresTokenAndAllowedAddress(t *testing.T) {
 	t.Parallel()
 	mesh, platform := nodetest.Start(t, "eu-west"), platformtest.Start(t)
 	eu, front := mesh.In("eu-west"), mesh.AddNode("front", "proxy")

@@ -48,7 +48,7 @@ func awaitJumpWarning(mesh *nodetest.Mesh, text string) {
 }
 
 // restartWithMonthRetention restarts the first node with an audit retention of 30 days, and returns it.
-func keepingAMonth(mesh *nodetest.Mesh) *nodetest.Region {
+func restartWithMonthRetention(mesh *nodetest.Mesh) *nodetest.Region {
 	r := mesh.In("eu-west")
 	r.Stop()
 	r.Configure(func(c *node.Config) { c.Audit.Keep = resource.Duration(30 * oneDay) })
@@ -62,10 +62,10 @@ func signInRecords(mesh *nodetest.Mesh) int {
 	return len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "sign_in"}))
 }
 
-func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
+func TestSingleNodeRecoversFromWrongClock(t *testing.T) {
 	t.Parallel()
-	running := (*nodetest.Region).Jump
-	stopped := func(r *nodetest.Region, d time.Duration) {
+	jumpWhileRunning := (*nodetest.Region).Jump
+	jumpWhileStopped := func(r *nodetest.Region, d time.Duration) {
 		r.Stop()
 		r.Jump(d)
 		r.Start()
@@ -74,15 +74,15 @@ func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
 		off        time.Duration
 		begin, end func(*nodetest.Region, time.Duration)
 	}{
-		"a day ahead":                        {oneDay, running, running},
-		"45 days ahead at boot":              {45 * oneDay, stopped, running},
-		"400 days ahead, right after a boot": {400 * oneDay, running, stopped},
-		"a day behind":                       {-oneDay, running, running},
+		"a day ahead":                        {oneDay, jumpWhileRunning, jumpWhileRunning},
+		"45 days ahead at boot":              {45 * oneDay, jumpWhileStopped, jumpWhileRunning},
+		"400 days ahead, right after a boot": {400 * oneDay, jumpWhileRunning, jumpWhileStopped},
+		"a day behind":                       {-oneDay, jumpWhileRunning, jumpWhileRunning},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := nodetest.Start(t, "eu-west")
-			eu := keepingAMonth(mesh)
+			eu := restartWithMonthRetention(mesh)
 			ana, bob := eu.SignIn("ana@example.com"), eu.SignIn("bob@example.com")
 			mesh.Revoke(bob)
 			ca := mesh.Authorities()[0].Authority.Serial
@@ -125,12 +125,12 @@ func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
 	}
 }
 
-func TestAMachineThatHasSleptRenewsAtOnceAndDeletesLater(t *testing.T) {
+func TestClockJumpRenewsCertificateAtOnceAndDelaysAuditDeletion(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.In("eu-west").SignIn("ana@example.com")
 	mesh.Eventually("the audit log has the sign-in", func() bool { return signInRecords(mesh) > 0 })
-	eu := keepingAMonth(mesh)
+	eu := restartWithMonthRetention(mesh)
 
 	eu.Jump(45 * oneDay)
 	awaitCertificate(mesh, eu, 45*oneDay)
@@ -145,7 +145,7 @@ func TestAMachineThatHasSleptRenewsAtOnceAndDeletesLater(t *testing.T) {
 }
 
 // Without clock.json, the node must infer from its certificate that a long time has passed.
-func TestAMeshThatWasOffFor500DaysStarts(t *testing.T) {
+func TestMeshStartsAfterBeingOffFor500Days(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
@@ -166,7 +166,7 @@ func TestAMeshThatWasOffFor500DaysStarts(t *testing.T) {
 	}
 }
 
-func TestAControlNodeThatCommandsRefuseIsNotReady(t *testing.T) {
+func TestControlNodeUnusableByCLIIsNotReady(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	second := mesh.AddNode("second", "control")
@@ -177,7 +177,7 @@ func TestAControlNodeThatCommandsRefuseIsNotReady(t *testing.T) {
 	})
 }
 
-func TestAProxyWithAWrongClockKeepsItsCertificate(t *testing.T) {
+func TestProxyWithWrongClockKeepsItsCertificate(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
@@ -198,7 +198,7 @@ func TestAProxyWithAWrongClockKeepsItsCertificate(t *testing.T) {
 	}
 }
 
-func TestASignedDenialOutlastsAWrongClock(t *testing.T) {
+func TestSignedDenialSurvivesWrongClock(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")

@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestKeysStoppedByNameStayStoppedInRestore(t *testing.T) {
+func TestKeysRevokedOrSuspendedByNameStaySoAfterRestore(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	control := mesh.In("eu-west")

@@ -18,7 +18,7 @@ import (
 
 // kubectl sends its token only once, when it opens a stream. Both nodes on the path must renew the session
 // with the renewal secret that came with the token.
-func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
+func TestKubernetesStreamsOutlastSessionRenewals(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	here, there := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
@@ -79,7 +79,7 @@ func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
 	}
 	defer watch.Body.Close()
 
-	ends := func(name string, stream io.Reader) {
+	requireClosed := func(name string, stream io.Reader) {
 		if _, _ = io.Copy(io.Discard, stream); ctx.Err() != nil {
 			t.Fatalf("%s is still open, want it closed", name)
 		}
@@ -97,8 +97,8 @@ func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
 			}
 		}
 	}
-	ends("the exec with only a token", withoutSecret)
+	requireClosed("the exec with only a token", withoutSecret)
 	mesh.Revoke(ana)
-	ends("the watch", watch.Body)
-	ends("the exec", shell)
+	requireClosed("the watch", watch.Body)
+	requireClosed("the exec", shell)
 }

@@ -11,7 +11,7 @@ import (
 
 // Users sign in once a day: their session is renewed in any region while they work, and the identity
 // provider is consulted at least every hour. When the provider refuses, the session ends everywhere.
-func TestASessionLastsWhileTheProviderSaysYes(t *testing.T) {
+func TestSessionIsRenewedUntilProviderRefuses(t *testing.T) {
 	t.Parallel()
 	// The three proxies renew at nearly the same time. None may make the leader use a refresh token twice.
 	mesh := nodetest.Start(t, "eu-west")

@@ -75,7 +75,7 @@ func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile
 
 // The leader refuses requests from a node that has already left, which also happens if the response to the
 // node's first Leave request is lost. Leave must tell that case from a revocation.
-func TestLeaveFindsOutWhyTheLeaderRefusesIt(t *testing.T) {
+func TestLeaveSucceedsIfAlreadyRemovedButFailsIfRevoked(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	gone := mesh.AddNode("gone", "proxy")

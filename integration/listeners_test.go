@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestWhatStandsBeforeANode(t *testing.T) {
+func TestListenersHandleProxyProtocolAndHTTPRedirect(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")

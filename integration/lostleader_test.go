@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheRecordOfAnActionOutlivesTheLeadersDisk(t *testing.T) {
+func TestAuditRecordOfChangeSurvivesLossOfLeader(t *testing.T) {
 	t.Parallel()
 	m := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	m.AwaitVoters()

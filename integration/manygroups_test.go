@@ -117,7 +117,7 @@ func openCLITunnel(t *testing.T, cli *offlinetest.Terminal, token, address strin
 	return ws
 }
 
-func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
+func TestRuleOnNewGroupDoesNotDisruptOtherRoutes(t *testing.T) {
 	t.Parallel()
 	const echo, billing = nodetest.EchoHost, nodetest.FinanceHost
 	mesh := nodetest.Start(t, "eu-west")
@@ -156,7 +156,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	// Only Ana gets a refresh token, so only her groups can be fetched again without her browser.
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 	code := c.authorize(us)
-	tokens := c.gets("redeem", func() (*oauth2.Token, error) { return c.redeem(us, code) })
+	tokens := c.requireTokens("redeem", func() (*oauth2.Token, error) { return c.redeem(us, code) })
 	ana := us.SignInAt("ana@example.com", echo)
 	cli := &offlinetest.Terminal{Browser: mesh.Browser()}
 	const user = "ana@example.com"
@@ -229,7 +229,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	mesh.Apply(route("mcp", echo, "path: /mcp, mcp: {}, "+allow(3)))
 	want("new allow, old access token", callMCP(), http.StatusUnauthorized)
 	mesh.Eventually("a refreshed access token works", func() bool {
-		tokens = c.gets("refresh", func() (*oauth2.Token, error) { return c.refresh(us, tokens) })
+		tokens = c.requireTokens("refresh", func() (*oauth2.Token, error) { return c.refresh(us, tokens) })
 		return callMCP().StatusCode == http.StatusOK
 	})
 

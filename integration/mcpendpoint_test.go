@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestMCPAtWrongPathNamesRouteAndFix(t *testing.T) {
+func TestMCPRequestAtWrongPathExplainsFix(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	px := mesh.AddNode("px", "proxy")
@@ -27,7 +27,7 @@ func TestMCPAtWrongPathNamesRouteAndFix(t *testing.T) {
 
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 	code := c.authorize(px)
-	tokens := c.gets("the code", func() (*oauth2.Token, error) { return c.redeem(px, code) })
+	tokens := c.requireTokens("the code", func() (*oauth2.Token, error) { return c.redeem(px, code) })
 	want := func(path, text string) {
 		t.Helper()
 		if resp, got := c.call(px, path, "Authorization", "Bearer "+tokens.AccessToken); !strings.Contains(got, text) {

@@ -65,10 +65,10 @@ func BenchmarkRevocationRefused(b *testing.B) {
 			}
 			all = append(all, last.Sub(start))
 		}
-		milliseconds(b, "refused", all)
-		milliseconds(b, "committed", committed)
+		reportLatencies(b, "refused", all)
+		reportLatencies(b, "committed", committed)
 	}
-	load(b)
+	reportLoadAverage(b)
 }
 
 // BenchmarkStreamCut measures the time from the call that revokes a user until that user's event streams in
@@ -98,9 +98,9 @@ func BenchmarkStreamCut(b *testing.B) {
 			}
 			all = append(all, time.Since(start))
 		}
-		milliseconds(b, "cut", all)
+		reportLatencies(b, "cut", all)
 	}
-	load(b)
+	reportLoadAverage(b)
 }
 
 // BenchmarkRotation measures the time from the request for new signing keys until every node has
@@ -118,11 +118,11 @@ func BenchmarkRotation(b *testing.B) {
 			start := time.Now()
 			old := mesh.RotateSigningKeys()
 			mesh.Eventually("every new session key is active", func() bool {
-				return replaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION)
+				return allKeysReplaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION)
 			})
 			sessions = append(sessions, time.Since(start))
 			mesh.Eventually("every new signing key is active", func() bool {
-				return replaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_UNSPECIFIED)
+				return allKeysReplaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_UNSPECIFIED)
 			})
 			all = append(all, time.Since(start))
 
@@ -134,16 +134,16 @@ func BenchmarkRotation(b *testing.B) {
 				}
 			}
 		}
-		milliseconds(b, "sessions", sessions)
-		milliseconds(b, "all", all)
+		reportLatencies(b, "sessions", sessions)
+		reportLatencies(b, "all", all)
 	}
-	load(b)
+	reportLoadAverage(b)
 }
 
 // allKeysReplaced reports whether all old keys of a kind are verify-only, and the same number of new keys
 // are active. The unspecified kind selects keys of all kinds.
-func replaced(keys []*iapmeshv1.SigningKeyStatus, old []string, kind iapmeshv1.SigningKeyKind) bool {
-	var were, are int
+func allKeysReplaced(keys []*iapmeshv1.SigningKeyStatus, old []string, kind iapmeshv1.SigningKeyKind) bool {
+	var oldKeys, newKeys int
 	for _, k := range keys {
 		if kind != iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_UNSPECIFIED && k.Key.Kind != kind {
 			continue
@@ -152,15 +152,15 @@ func replaced(keys []*iapmeshv1.SigningKeyStatus, old []string, kind iapmeshv1.S
 		switch {
 		case !slices.Contains(old, k.Key.Kid):
 			if signs {
-				are++
+				newKeys++
 			}
 		case k.Key.State != iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_VERIFY_ONLY:
 			return false
 		default:
-			were++
+			oldKeys++
 		}
 	}
-	return were > 0 && are == were
+	return oldKeys > 0 && newKeys == oldKeys
 }
 
 // BenchmarkJoin measures the time from the start of a node that has only a bootstrap key until it has
@@ -187,9 +187,9 @@ func BenchmarkJoin(b *testing.B) {
 			all = append(all, time.Since(start))
 			edge.Stop()
 		}
-		milliseconds(b, "join", all)
+		reportLatencies(b, "join", all)
 	}
-	load(b)
+	reportLoadAverage(b)
 }
 
 // BenchmarkLeaderLost measures the time from the moment the leader is silently cut off from all other nodes
@@ -224,9 +224,9 @@ func BenchmarkLeaderLost(b *testing.B) {
 			mesh.Heal(leader.Name)
 			mesh.AwaitVoters()
 		}
-		milliseconds(b, "written", all)
+		reportLatencies(b, "written", all)
 	}
-	load(b)
+	reportLoadAverage(b)
 }
 
 // meshAdmin is an administrator whose connections are established before the measurement starts.
@@ -278,7 +278,7 @@ func revokeUser(subject string) profile.Func {
 
 // reportLatencies reports the median of the durations in milliseconds, and their 99th percentile, or their
 // maximum if there are fewer than 30.
-func milliseconds(b *testing.B, name string, d []time.Duration) {
+func reportLatencies(b *testing.B, name string, d []time.Duration) {
 	slices.Sort(d)
 	report := func(what string, d time.Duration) {
 		b.ReportMetric(float64(d.Microseconds())/1000, name+"-"+what+"-ms")
@@ -292,7 +292,7 @@ func milliseconds(b *testing.B, name string, d []time.Duration) {
 }
 
 // reportLoadAverage reports the machine's one-minute load average, on systems that have /proc/loadavg.
-func load(b *testing.B) {
+func reportLoadAverage(b *testing.B) {
 	text, err := os.ReadFile("/proc/loadavg")
 	if err != nil {
 		return

@@ -21,7 +21,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAnIdleMeshWritesNothingToItsLog(t *testing.T) {
+func TestIdleMeshWritesNothingToRaftLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	leader := mesh.Leader()
@@ -39,7 +39,7 @@ func TestAnIdleMeshWritesNothingToItsLog(t *testing.T) {
 	})
 }
 
-func TestAJoinerIsSentOnByANodeThatIsNoControlNode(t *testing.T) {
+func TestProxyDirectsJoiningNodeToControlNodes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -48,7 +48,7 @@ func TestAJoinerIsSentOnByANodeThatIsNoControlNode(t *testing.T) {
 	mesh.In("eu-west").EventuallyServes(ana)
 }
 
-func TestAMeshThatWasOffForThreeDaysStartsAgain(t *testing.T) {
+func TestMeshRestartsAfterBeingOffForThreeDays(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 
@@ -79,7 +79,7 @@ func TestAMeshThatWasOffForThreeDaysStartsAgain(t *testing.T) {
 		func() bool { return len(mesh.RotateSigningKeys()) > 0 })
 }
 
-func TestEveryDecisionIsReadBack(t *testing.T) {
+func TestEveryAccessDecisionAppearsInAuditLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
@@ -96,11 +96,11 @@ func TestEveryDecisionIsReadBack(t *testing.T) {
 		seen := map[string][]string{} // request IDs by region
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision",
 			Route: "echo"}) {
-			node, _, _ := cut(r.Id)
+			node, _, _ := splitRecordID(r.Id)
 			seen[nodes[node]] = append(seen[nodes[node]], scenario.Decode(t, r).RequestID)
 		}
 		for _, region := range mesh.Regions() {
-			if !readBack(ana.Answers(region), seen[region.Name]) {
+			if !auditMatchesRequests(ana.Answers(region), seen[region.Name]) {
 				return false
 			}
 		}
@@ -110,7 +110,7 @@ func TestEveryDecisionIsReadBack(t *testing.T) {
 
 // auditMatchesRequests reports whether the audited request IDs include each request that got status 200
 // exactly once, and no request that was never sent.
-func readBack(answers []nodetest.Answer, requests []string) bool {
+func auditMatchesRequests(answers []nodetest.Answer, requests []string) bool {
 	asked := map[string]int{}
 	for _, a := range answers {
 		asked[a.Request] = a.Status
@@ -129,7 +129,7 @@ func readBack(answers []nodetest.Answer, requests []string) bool {
 	return len(requests) > 0
 }
 
-func TestARevokedNodeIsCutOff(t *testing.T) {
+func TestRevokingNodeInvalidatesSessionsItIssued(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edge := mesh.AddNode("edge", "proxy")
@@ -141,7 +141,7 @@ func TestARevokedNodeIsCutOff(t *testing.T) {
 	mesh.In("eu-west").EventuallyRefuses(ana) // sessions that the revoked node issued are no longer valid
 }
 
-func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
+func TestRevokedAdminIsRefusedOnOpenConnections(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	bob := *mesh.Profile()
@@ -221,7 +221,7 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 	}
 }
 
-func TestAStoppedNodeLeaves(t *testing.T) {
+func TestNodeCanLeaveOnlyWhenStopped(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -256,7 +256,7 @@ func TestAStoppedNodeLeaves(t *testing.T) {
 	mesh.In("eu-west").Serves(ana, http.StatusOK) // sessions that the node signed stay valid
 }
 
-func TestAStoppedControlNodeLeavesAndVotesNoMore(t *testing.T) {
+func TestControlNodeStopsVotingAfterLeaving(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	away := mesh.In("ap-south")
@@ -279,4 +279,4 @@ func TestAStoppedControlNodeLeavesAndVotesNoMore(t *testing.T) {
 	})
 }
 
-func cut(id string) (node, rest string, ok bool) { return strings.Cut(id, "/") }
+func splitRecordID(id string) (node, rest string, ok bool) { return strings.Cut(id, "/") }

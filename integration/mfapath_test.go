@@ -31,7 +31,7 @@ func mfaRecipes(t *testing.T, upstream string) (blocks []string) {
 	return blocks
 }
 
-func TestRecipesForMFAOnOnePath(t *testing.T) {
+func TestDocumentedRecipesRequireMFAOnOnePath(t *testing.T) {
 	t.Parallel()
 	app := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintf(w, "served %s.", r.URL.RequestURI())
@@ -54,20 +54,20 @@ func TestRecipesForMFAOnOnePath(t *testing.T) {
 
 			for _, path := range tc.stepsUp {
 				ana := mesh.computer(nil)
-				mesh.wants("/ with a password", ana.visit("/"), http.StatusOK, "served /.")
-				mesh.wants("a similar path", ana.visit("/administrator"), http.StatusOK, "served /administrator.")
+				mesh.wantPage("/ with a password", ana.visit("/"), http.StatusOK, "served /.")
+				mesh.wantPage("a similar path", ana.visit("/administrator"), http.StatusOK, "served /administrator.")
 
 				refusal := ana.visit(path)
-				mesh.wants(path+" with a password", refusal, http.StatusForbidden, "Verify your identity")
-				mesh.wants(path+" after the step-up", ana.confirm(refusal), http.StatusOK, "served "+path+".")
+				mesh.wantPage(path+" with a password", refusal, http.StatusForbidden, "Verify your identity")
+				mesh.wantPage(path+" after the step-up", ana.confirm(refusal), http.StatusOK, "served "+path+".")
 
 				for _, other := range tc.refused {
-					mesh.wants(other+" after the step-up", ana.visit(other), http.StatusForbidden, "is ambiguous")
+					mesh.wantPage(other+" after the step-up", ana.visit(other), http.StatusForbidden, "is ambiguous")
 				}
 			}
 
 			for _, path := range tc.refused {
-				mesh.wants(path+" with a password", mesh.computer(nil).visit(path), http.StatusForbidden,
+				mesh.wantPage(path+" with a password", mesh.computer(nil).visit(path), http.StatusForbidden,
 					"is ambiguous")
 			}
 		})

@@ -11,7 +11,7 @@ import (
 
 // awaitAdvertisedAddresses waits until every node's record has the addresses that the node advertises, and
 // every node is a live voter that the leader can reach.
-func follows(mesh *nodetest.Mesh) {
+func awaitAdvertisedAddresses(mesh *nodetest.Mesh) {
 	mesh.Eventually("every node is a reachable voter at its advertised address", func() bool {
 		status, err := mesh.TryStatus()
 		if err != nil {
@@ -34,7 +34,7 @@ func follows(mesh *nodetest.Mesh) {
 
 // A control node that restarts with a new address must keep its vote. The same holds when all three control
 // nodes change their addresses at once.
-func TestControlNodesThatMoveVoteOn(t *testing.T) {
+func TestVoterKeepsVoteAfterAddressChange(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t) // a control node changes its address; see nodetest.RaceDetector
 
@@ -46,7 +46,7 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 	moved.Stop()
 	moved.Move()
 	moved.Start()
-	follows(mesh)
+	awaitAdvertisedAddresses(mesh)
 
 	other.Stop()
 	mesh.IssueKey("by-its-vote", nil)
@@ -64,7 +64,7 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 		}
 		r.Start()
 	}
-	follows(mesh)
+	awaitAdvertisedAddresses(mesh)
 	moved.Serves(ana, http.StatusOK)
 
 	// All nodes advertise DNS names instead, and move again. No node.yaml has the address of another node.
@@ -74,7 +74,7 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 		r.Advertise(r.Name + ".mesh.test:7443")
 		r.Start()
 	}
-	follows(mesh)
+	awaitAdvertisedAddresses(mesh)
 
 	for _, r := range all {
 		r.Stop()
@@ -83,7 +83,7 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 	for _, r := range all {
 		r.Start()
 	}
-	follows(mesh)
+	awaitAdvertisedAddresses(mesh)
 
 	mesh.Revoke(ana)
 	moved.EventuallyRefuses(ana)
@@ -91,7 +91,7 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 
 // A control node that can call the leader but cannot be reached itself is useless to the mesh, so it must
 // report that it is not ready.
-func TestAControlNodeOutOfReachIsNotReady(t *testing.T) {
+func TestUnreachableControlNodeIsNotReady(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t) // a control node changes its address; see nodetest.RaceDetector
 

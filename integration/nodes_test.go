@@ -22,7 +22,7 @@ func eventuallyBound(mesh *nodetest.Mesh, r *nodetest.Region, key nodetest.Key) 
 	mesh.Eventually(r.Name+" is bound to "+key.ID, func() bool { return r.Node().BoundKey == key.ID })
 }
 
-func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
+func TestNodesRebindToSuccessorOfRotatedKey(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	first := mesh.IssueKey("web", nil)
@@ -93,7 +93,7 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 	mesh.In("eu-west").Serves(bob, http.StatusOK) // the sessions that node a issued stay valid throughout
 }
 
-func TestARevokedNodeEnds(t *testing.T) {
+func TestRevokedNodeExits(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edge, away := mesh.AddNode("edge", "proxy"), mesh.AddNode("away", "proxy")
@@ -117,7 +117,7 @@ func TestARevokedNodeEnds(t *testing.T) {
 	}
 }
 
-func TestANodeThatWasQuarantinedWhileItWasCutOffServesNobodyOnceItIsBack(t *testing.T) {
+func TestNodeQuarantinedWhileCutOffRefusesRequestsAfterReconnect(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -151,7 +151,7 @@ func TestANodeThatWasQuarantinedWhileItWasCutOffServesNobodyOnceItIsBack(t *test
 	edge.Serves(ana, http.StatusOK)
 }
 
-func TestANodeThatWasPutOutWhileItWasOffServesNobodyThoughNobodyLeads(t *testing.T) {
+func TestNodeQuarantinedWhileOffRefusesRequestsWithoutLeader(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edges, other := []*nodetest.Region{mesh.AddNode("edge-a", "proxy"), mesh.AddNode("edge-b", "proxy"),
@@ -169,7 +169,7 @@ func TestANodeThatWasPutOutWhileItWasOffServesNobodyThoughNobodyLeads(t *testing
 	other.Stop()
 	mesh.In("us-east").Stop()
 	mesh.In("ap-south").Stop()
-	for !servesNobody(t, mesh, edges[0], ana) {
+	for !refusesAfterStart(t, mesh, edges[0], ana) {
 		if edges = edges[1:]; len(edges) == 0 {
 			t.Fatal("inconclusive: in every attempt, this machine stalled for longer than a starting node waits for its status")
 		}
@@ -185,7 +185,7 @@ func TestANodeThatWasPutOutWhileItWasOffServesNobodyThoughNobodyLeads(t *testing
 // refusesAfterStart starts a node that was quarantined while it was off, and checks that it refuses
 // requests. The node may serve once its wait for its own status has timed out, which takes at least 3 s
 // (decision 0021). In that case the attempt is inconclusive, and refusesAfterStart returns false.
-func servesNobody(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, s *nodetest.Session) bool {
+func refusesAfterStart(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, s *nodetest.Session) bool {
 	t.Helper()
 	begun := time.Now()
 	r.Start()
@@ -205,7 +205,7 @@ func servesNobody(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, s *node
 
 // The decisions that a node made while it could not know that it was revoked or quarantined must still
 // reach the audit log.
-func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
+func TestRevokedOrQuarantinedNodeDeliversItsAuditRecords(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	revoked, quarantined := mesh.AddNode("revoked", "proxy"), mesh.AddNode("quarantined", "proxy")
@@ -232,14 +232,14 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 	mesh.Eventually("the aggregator has every decision of both nodes", func() bool {
 		allowed := map[string][]string{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{From: timestamppb.New(since)}) {
-			id, _, _ := cut(r.Id)
+			id, _, _ := splitRecordID(r.Id)
 			record := scenario.Decode(t, r)
 			if record.Kind == audit.KindDecision && record.Decision == audit.Allow && record.Route == "echo" {
 				allowed[id] = append(allowed[id], record.RequestID)
 			}
 		}
 		for id, r := range ids {
-			if !readBack(ana.Answers(r), allowed[id]) {
+			if !auditMatchesRequests(ana.Answers(r), allowed[id]) {
 				return false
 			}
 		}
@@ -257,7 +257,7 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 	revoked.AwaitRefusal(ana)
 }
 
-func TestANodeThatWasRemovedEndsAndGivesItsPlace(t *testing.T) {
+func TestRemovedNodeExitsAndFreesItsKeySlot(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("one", func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 1 })
@@ -273,7 +273,7 @@ func TestANodeThatWasRemovedEndsAndGivesItsPlace(t *testing.T) {
 	mesh.In("eu-west").Serves(ana, http.StatusOK) // sessions that the removed node signed stay valid
 }
 
-func TestAControlNodeComesBackFromQuarantine(t *testing.T) {
+func TestControlNodeVotesAgainAfterReleaseFromQuarantine(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	r := mesh.WithFollower(func(r *nodetest.Region) error {
@@ -303,7 +303,7 @@ func TestAControlNodeComesBackFromQuarantine(t *testing.T) {
 	}
 }
 
-func TestANodeComesFromItsKeysAddressesAlone(t *testing.T) {
+func TestNodeIsAcceptedOnlyFromSourceCIDRsOfItsKey(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	inside := mesh.IssueKey("inside",
@@ -341,7 +341,7 @@ func TestANodeComesFromItsKeysAddressesAlone(t *testing.T) {
 	a.Serves(ana, http.StatusOK)
 }
 
-func TestQuorumIsKept(t *testing.T) {
+func TestRemovalOrQuarantineThatWouldBreakQuorumIsRefused(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	gone := mesh.Follower()

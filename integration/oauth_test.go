@@ -31,7 +31,7 @@ type mcpClient struct {
 	verifier string
 }
 
-func (c *mcpClient) at(r *nodetest.Region) *oauth2.Config {
+func (c *mcpClient) oauthConfig(r *nodetest.Region) *oauth2.Config {
 	return &oauth2.Config{ClientID: "iapmesh", RedirectURL: "http://127.0.0.1:40404/callback",
 		Endpoint: oauth2.Endpoint{AuthURL: r.URL(nodetest.EchoHost, "/.iapmesh/oauth/authorize"),
 			TokenURL: r.URL(nodetest.EchoHost, "/.iapmesh/oauth/token"), AuthStyle: oauth2.AuthStyleInHeader}}
@@ -64,7 +64,7 @@ func (c *mcpClient) send(by *http.Client, method, address, body string, headers 
 // authorize signs Ana in, has her allow the client on the consent page, and returns the authorization code.
 func (c *mcpClient) authorize(r *nodetest.Region) string {
 	c.t.Helper()
-	start := c.at(r).AuthCodeURL("s", oauth2.S256ChallengeOption(c.verifier),
+	start := c.oauthConfig(r).AuthCodeURL("s", oauth2.S256ChallengeOption(c.verifier),
 		oauth2.SetAuthURLParam("resource", r.URL(nodetest.EchoHost, "/mcp")))
 
 	var page *http.Response
@@ -74,9 +74,9 @@ func (c *mcpClient) authorize(r *nodetest.Region) string {
 		return err == nil && page.StatusCode == http.StatusOK
 	})
 
-	stays := *c.browser.Client
-	stays.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	resp, text := c.send(&stays, http.MethodPost, page.Request.URL.String(), "answer=allow",
+	noRedirects := *c.browser.Client
+	noRedirects.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	resp, text := c.send(&noRedirects, http.MethodPost, page.Request.URL.String(), "answer=allow",
 		"Origin", r.URL(nodetest.SignInHost, ""), "Content-Type", "application/x-www-form-urlencoded")
 	to, err := resp.Location()
 	if err != nil {
@@ -90,15 +90,15 @@ func (c *mcpClient) context() context.Context {
 }
 
 func (c *mcpClient) redeem(r *nodetest.Region, code string) (*oauth2.Token, error) {
-	return c.at(r).Exchange(c.context(), code, oauth2.VerifierOption(c.verifier))
+	return c.oauthConfig(r).Exchange(c.context(), code, oauth2.VerifierOption(c.verifier))
 }
 
 func (c *mcpClient) refresh(r *nodetest.Region, old *oauth2.Token) (*oauth2.Token, error) {
-	return c.at(r).TokenSource(c.context(), &oauth2.Token{RefreshToken: old.RefreshToken}).Token()
+	return c.oauthConfig(r).TokenSource(c.context(), &oauth2.Token{RefreshToken: old.RefreshToken}).Token()
 }
 
 // requestTokens calls the token endpoint until it returns tokens or a permanent refusal (status 400).
-func (c *mcpClient) answer(ask func() (*oauth2.Token, error)) (tokens *oauth2.Token, refusal string) {
+func (c *mcpClient) requestTokens(ask func() (*oauth2.Token, error)) (tokens *oauth2.Token, refusal string) {
 	c.t.Helper()
 	c.mesh.Eventually("the token endpoint returns tokens or a permanent refusal", func() bool {
 		var err error
@@ -111,9 +111,9 @@ func (c *mcpClient) answer(ask func() (*oauth2.Token, error)) (tokens *oauth2.To
 	return tokens, refusal
 }
 
-func (c *mcpClient) gets(what string, ask func() (*oauth2.Token, error)) *oauth2.Token {
+func (c *mcpClient) requireTokens(what string, ask func() (*oauth2.Token, error)) *oauth2.Token {
 	c.t.Helper()
-	tokens, refusal := c.answer(ask)
+	tokens, refusal := c.requestTokens(ask)
 	if tokens == nil {
 		c.t.Fatalf("token request (%s) was refused with %q, want tokens", what, refusal)
 	}
@@ -122,7 +122,7 @@ func (c *mcpClient) gets(what string, ask func() (*oauth2.Token, error)) *oauth2
 
 func (c *mcpClient) isRefused(what string, ask func() (*oauth2.Token, error)) {
 	c.t.Helper()
-	if _, refusal := c.answer(ask); refusal != "invalid_grant" {
+	if _, refusal := c.requestTokens(ask); refusal != "invalid_grant" {
 		c.t.Errorf("token request (%s): got the error code %q, want invalid_grant", what, refusal)
 	}
 }
@@ -133,7 +133,7 @@ func (c *mcpClient) call(r *nodetest.Region, path string, headers ...string) (*h
 		append(headers, "Content-Type", "application/json")...)
 }
 
-func TestMCPAuthorization(t *testing.T) {
+func TestMCPOAuthFlowAcrossNodes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, first, second := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy"), mesh.AddNode("ap-south", "proxy")
@@ -152,7 +152,7 @@ func TestMCPAuthorization(t *testing.T) {
 	mesh.Apply(routes)
 
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
-	opens := func(what string, r *nodetest.Region, headers ...string) {
+	expectServed := func(what string, r *nodetest.Region, headers ...string) {
 		t.Helper()
 		if resp, text := c.call(r, "/mcp", headers...); !strings.Contains(text, `{"asserted":true,"token":""}`) {
 			t.Errorf("MCP call with %s in %s: got %s with body %q, want it served with an assertion and without the token",
@@ -186,30 +186,30 @@ func TestMCPAuthorization(t *testing.T) {
 
 	read(http.MethodGet, where, "")
 	read(http.MethodGet, found.Issuers[0]+"/.well-known/oauth-authorization-server", "")
-	read(http.MethodPost, found.Register, `{"redirect_uris":["`+c.at(first).RedirectURL+`"]}`)
-	if found.ID != c.at(first).ClientID || found.Token != c.at(first).Endpoint.TokenURL {
+	read(http.MethodPost, found.Register, `{"redirect_uris":["`+c.oauthConfig(first).RedirectURL+`"]}`)
+	if found.ID != c.oauthConfig(first).ClientID || found.Token != c.oauthConfig(first).Endpoint.TokenURL {
 		t.Fatalf("discovered configuration = %+v, want the client ID and token endpoint that the test uses", found)
 	}
 
 	// Each step of the flow runs at a different node, which then stops.
 	code := c.authorize(first)
 	first.Stop()
-	tokens := c.gets("the code", func() (*oauth2.Token, error) { return c.redeem(second, code) })
+	tokens := c.requireTokens("the code", func() (*oauth2.Token, error) { return c.redeem(second, code) })
 	second.Stop()
 	bearer := "Bearer " + tokens.AccessToken
-	opens("the access token", leader, "Authorization", bearer)
+	expectServed("the access token", leader, "Authorization", bearer)
 	first.Start()
 	first.AwaitReady()
-	opens("the access token over the hop", first, "Authorization", bearer)
-	opens("beside another token", first, "Proxy-Authorization", bearer, "Authorization", "Bearer other")
+	expectServed("the access token over the hop", first, "Authorization", bearer)
+	expectServed("beside another token", first, "Proxy-Authorization", bearer, "Authorization", "Bearer other")
 
 	page, _ := c.send(c.browser.Client, http.MethodGet, leader.URL(nodetest.EchoHost, "/whoami"), "", "Accept", "text/html")
 	cookie, ok := c.browser.Cookie(leader.URL(nodetest.EchoHost, "/"), session.CookieName)
 	if !ok {
 		t.Fatalf("the browser has no session cookie for the host after a page with status %s", page.Status)
 	}
-	opens("what iapmesh token prints", first, "Authorization", "Bearer "+cookie.Value)
-	opens("beside a cookie", first, "Authorization", bearer, "Cookie", cookie.String())
+	expectServed("what iapmesh token prints", first, "Authorization", "Bearer "+cookie.Value)
+	expectServed("beside a cookie", first, "Authorization", bearer, "Cookie", cookie.String())
 
 	for what, request := range map[string][]string{
 		"a cookie":                         {"/mcp", "Cookie", cookie.Name + "=" + cookie.Value},
@@ -238,7 +238,7 @@ func TestMCPAuthorization(t *testing.T) {
 	}
 	leader.Start()
 	leader.AwaitReady()
-	next := c.gets("the refresh token", func() (*oauth2.Token, error) { return c.refresh(first, tokens) })
+	next := c.requireTokens("the refresh token", func() (*oauth2.Token, error) { return c.refresh(first, tokens) })
 	if next.RefreshToken == tokens.RefreshToken {
 		t.Error("the refresh returned the same refresh token, want a rotated one")
 	}
@@ -248,7 +248,7 @@ func TestMCPAuthorization(t *testing.T) {
 
 	// A sign-out also ends an earlier sign-in whose cookie the browser no longer has.
 	code = c.authorize(leader)
-	tokens = c.gets("an early consent", func() (*oauth2.Token, error) { return c.redeem(leader, code) })
+	tokens = c.requireTokens("an early consent", func() (*oauth2.Token, error) { return c.redeem(leader, code) })
 	signInHost, err := url.Parse(leader.URL(nodetest.SignInHost, ""))
 	if err != nil {
 		t.Fatal(err)
@@ -258,7 +258,7 @@ func TestMCPAuthorization(t *testing.T) {
 		c.authorize(leader)
 	}
 
-	opens("after later sign-ins", leader, "Authorization", "Bearer "+tokens.AccessToken)
+	expectServed("after later sign-ins", leader, "Authorization", "Bearer "+tokens.AccessToken)
 	c.send(c.browser.Client, http.MethodPost, signInHost.String()+"/.iapmesh/sign_out", "", "Origin", signInHost.String())
 	c.isRefused("after a sign-out", func() (*oauth2.Token, error) { return c.refresh(first, tokens) })
 	mesh.Eventually("the access token is refused after the sign-out", func() bool {
@@ -268,7 +268,7 @@ func TestMCPAuthorization(t *testing.T) {
 
 	c.browser = mesh.Browser()
 	code = c.authorize(leader)
-	tokens = c.gets("a new consent", func() (*oauth2.Token, error) { return c.redeem(first, code) })
+	tokens = c.requireTokens("a new consent", func() (*oauth2.Token, error) { return c.redeem(first, code) })
 
 	var subject string
 	mesh.Eventually("the audit log has the consents, grants and calls, with their client", func() bool {

@@ -30,7 +30,7 @@ func tryLogin(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, term *offli
 	return term.Login(t.Context(), r.URL(nodetest.SignInHost, ""), user, mesh.Password(user))
 }
 
-func loggedIn(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, user string) *offlinetest.Terminal {
+func loginCLI(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, user string) *offlinetest.Terminal {
 	t.Helper()
 	term := &offlinetest.Terminal{}
 	mesh.Eventually("a login of "+user, func() bool { return tryLogin(t, mesh, r, term, user) == nil })
@@ -109,7 +109,7 @@ func beginOutage(mesh *nodetest.Mesh, outage string) {
 func idleBeforeOutage(t *testing.T, outage string) func() bool {
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNode("us-east", "proxy")
-	term := loggedIn(t, mesh, proxy, "ana@example.com")
+	term := loginCLI(t, mesh, proxy, "ana@example.com")
 	scenario.AwaitEmptyOutbox(mesh, proxy)
 
 	mesh.Drift(62 * time.Minute)
@@ -136,11 +136,11 @@ func TestClientsDuringOutagesAsDocumented(t *testing.T) {
 
 			serviceWorks := addOutageService(t, mesh, proxy)
 			idle, stream := proxy.SignIn(ana), proxy.Events(proxy.SignIn(ana))
-			term, legacy := loggedIn(t, mesh, proxy, ana), loggedIn(t, mesh, proxy, ana)
+			term, legacy := loginCLI(t, mesh, proxy, ana), loginCLI(t, mesh, proxy, ana)
 			legacy.Legacy = true
 			mcp := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 			code := mcp.authorize(proxy)
-			tokens := mcp.gets("the code", func() (*oauth2.Token, error) { return mcp.redeem(proxy, code) })
+			tokens := mcp.requireTokens("the code", func() (*oauth2.Token, error) { return mcp.redeem(proxy, code) })
 			scenario.AwaitEmptyOutbox(mesh, proxy)
 
 			rows := documentedOutages(t)
@@ -230,7 +230,7 @@ func TestOfflineWindowIsTheSameAtEveryProxy(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.Apply(strings.Replace(mesh.Configuration(), "groups: [dev/finance]", "authenticated: true", 1))
 	proxies := []*nodetest.Region{mesh.AddNode("us-east", "proxy"), mesh.AddNode("ap-south", "proxy")}
-	term, browser := loggedIn(t, mesh, proxies[0], "ana@example.com"), proxies[0].SignIn("ana@example.com")
+	term, browser := loginCLI(t, mesh, proxies[0], "ana@example.com"), proxies[0].SignIn("ana@example.com")
 	scenario.AwaitEmptyOutbox(mesh, proxies[0])
 
 	// The provider confirms the CLI's sign-in again after 50 minutes.
@@ -271,7 +271,7 @@ func TestLoginWorksElsewhereBeforeItReachesTheLeader(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
 	mesh.Cut(proxy.Name)
-	ana, bob := loggedIn(t, mesh, proxy, "ana@example.com"), loggedIn(t, mesh, proxy, "bob@example.com")
+	ana, bob := loginCLI(t, mesh, proxy, "ana@example.com"), loginCLI(t, mesh, proxy, "bob@example.com")
 	awaitTerminalStatus(t, mesh, ana, leader, http.StatusOK)
 
 	deactivateAna(t, leader)
@@ -285,11 +285,11 @@ func TestLoginWorksElsewhereBeforeItReachesTheLeader(t *testing.T) {
 	awaitTerminalStatus(t, mesh, bob, leader, http.StatusOK)
 }
 
-func TestTokenFromCutOffProxyIsRefusedWhereTheEndIsKnown(t *testing.T) {
+func TestTokenFromCutOffProxyIsRefusedWhereSessionIsKnownEnded(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
-	term := loggedIn(t, mesh, leader, "ana@example.com")
+	term := loginCLI(t, mesh, leader, "ana@example.com")
 	scenario.AwaitEmptyOutbox(mesh, leader)
 
 	mesh.Cut(proxy.Name)

@@ -15,7 +15,7 @@ import (
 
 // The MCP server is behind a private proxy, because that kind of node has the fewest permissions at the
 // leader.
-func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
+func TestOpenMCPCallOutlivesTokenWhileSignInIsValid(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	here, key := mesh.In("eu-west"), mesh.IssuePrivateKey("plant", "mcp")
@@ -46,7 +46,7 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 	code := c.authorize(here)
-	bearer := "Bearer " + c.gets("the code", func() (*oauth2.Token, error) { return c.redeem(here, code) }).AccessToken
+	bearer := "Bearer " + c.requireTokens("the code", func() (*oauth2.Token, error) { return c.redeem(here, code) }).AccessToken
 	c.call(here, "/mcp", "Authorization", bearer) // retries until the server is reachable
 
 	open := func(method, body string) <-chan string {
@@ -82,11 +82,11 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 	pay, endless := open(http.MethodPost, fmt.Sprintf(call, "pay")), open(http.MethodPost, fmt.Sprintf(call, "endless"))
 	stream := open(http.MethodGet, "")
 	code = c.authorize(here)
-	other := c.gets("another client", func() (*oauth2.Token, error) { return c.redeem(here, code) })
+	other := c.requireTokens("another client", func() (*oauth2.Token, error) { return c.redeem(here, code) })
 	bearer = "Bearer " + other.AccessToken
 	ofOther := open(http.MethodPost, fmt.Sprintf(call, "endless"))
 
-	outlastAToken := func() {
+	advancePastTokenExpiry := func() {
 		for range 8 {
 			mesh.Drift(10 * time.Minute)
 			here.Sweep()
@@ -102,7 +102,7 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 		}
 	}
 
-	outlastAToken()
+	advancePastTokenExpiry()
 	ends("the stream", stream, "403", "session_ended")
 	if res, text := c.call(here, "/mcp", "Authorization", bearer); res.StatusCode != http.StatusUnauthorized {
 		t.Errorf("a new call with the expired token: got %s with body %q, want 401", res.Status, text)
@@ -122,6 +122,6 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 	}
 
 	mesh.DisableAccount("ana@example.com")
-	outlastAToken()
+	advancePastTokenExpiry()
 	ends("the call of a disabled user", endless, "200", "session_ended")
 }

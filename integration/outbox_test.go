@@ -160,7 +160,7 @@ func TestLogoutsAndTokenRevocationsWaitForLeader(t *testing.T) {
 
 	connect := func() *oauth2.Token {
 		code := c.authorize(proxy)
-		return c.gets("a consent", func() (*oauth2.Token, error) { return c.redeem(proxy, code) })
+		return c.requireTokens("a consent", func() (*oauth2.Token, error) { return c.redeem(proxy, code) })
 	}
 
 	refused := func(r *nodetest.Region, tokens *oauth2.Token) bool {

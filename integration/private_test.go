@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAPrivateNodeServesItsRoutesAndNothingElse(t *testing.T) {
+func TestPrivateProxyServesOnlyItsRoutesAndHoldsOnlyItsSecrets(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	here, key := mesh.In("eu-west"), mesh.IssuePrivateKey("plant", "echo*")
@@ -46,17 +46,17 @@ upstreams:
 `)
 
 	bob := here.SignInAt("bob@example.com", nodetest.FinanceHost)
-	answers := func(when, host string, status int) {
+	awaitStatus := func(when, host string, status int) {
 		t.Helper()
 		mesh.Eventually(when+": "+host+" answers "+http.StatusText(status), func() bool {
 			return bob.Poll(here, host, "/whoami") == status
 		})
 	}
 	bob.Visit(here, nodetest.EchoHost, "/")
-	answers("before the first node", nodetest.EchoHost, http.StatusBadGateway)
+	awaitStatus("before the first node", nodetest.EchoHost, http.StatusBadGateway)
 
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: mesh.RotateKey(key.ID)})
-	answers("with a node", nodetest.EchoHost, http.StatusOK)
+	awaitStatus("with a node", nodetest.EchoHost, http.StatusOK)
 	echo := here.Verifies(bob)
 	if got := http.Header(echo.Headers).Get("X-Token"); echo.ServedBy != "plant" || got != "the token of the plant" {
 		t.Errorf("the application got the secret %q from region %s, want the plant's token from region plant",
@@ -84,7 +84,7 @@ upstreams:
 	t.Log("the private proxy's data directory and seal decrypt only the secrets of its own region")
 	plant.Stop()
 	mesh.OutlastSilence()
-	loot := rob(t, plant)
+	loot := stealDataDir(t, plant)
 	replica, err := loot.replicaIn(loot.config.DataDir, loot.sealer)
 	if err != nil {
 		t.Fatal(err)
@@ -94,14 +94,14 @@ upstreams:
 	if err := replica.Close(); err != nil {
 		t.Errorf("close the stolen replica: %v", err)
 	}
-	loot.has("secret assert/plant/echo*/user-token", "secret assert/plant/echo*/affinity")
+	loot.checkSearchesFor("secret assert/plant/echo*/user-token", "secret assert/plant/echo*/affinity")
 
 	for _, name := range slices.Sorted(maps.Keys(loot.wanted)) {
 		if strings.HasPrefix(name, "secret ") && !strings.HasPrefix(name, "secret assert/plant/echo*/") {
 			t.Errorf("the private proxy's disk reveals the %s, want only the secrets of its own region and routes", name)
 		}
 	}
-	loot.worthNothing()
+	loot.checkNoSecretsReadable()
 
 	for what, public := range map[string]string{"host key": ssh.HostKey, "CA": ssh.TrustedUserCaKeys} {
 		if !slices.ContainsFunc(slices.Collect(maps.Values(loot.wanted)), func(seed []byte) bool {
@@ -118,6 +118,6 @@ upstreams:
 	t.Log("revoking the private proxy stops session renewals only on its own hosts")
 	mesh.RevokeNode("plant-1")
 	mesh.Drift(70 * time.Minute)
-	answers("after the revocation", nodetest.EchoHost, http.StatusUnauthorized)
-	answers("after the revocation", nodetest.FinanceHost, http.StatusOK)
+	awaitStatus("after the revocation", nodetest.EchoHost, http.StatusUnauthorized)
+	awaitStatus("after the revocation", nodetest.FinanceHost, http.StatusOK)
 }

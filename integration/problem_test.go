@@ -104,7 +104,7 @@ func rolloutOf(t *testing.T, mesh *nodetest.Mesh, at store.Revision) (rollout *i
 	return rollout
 }
 
-func TestANodeThatDoesNotUnderstandTheStateServesNobody(t *testing.T) {
+func TestNodeRefusesRequestsWhenItCannotParseState(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	control, proxy := mesh.In("eu-west"), mesh.AddNode("px", "proxy")
@@ -148,7 +148,7 @@ func TestANodeThatDoesNotUnderstandTheStateServesNobody(t *testing.T) {
 	proxy.EventuallyServes(ana)
 }
 
-func TestALostGroupKeyIsNotReplaced(t *testing.T) {
+func TestMissingRecipientGroupKeyIsNotRegenerated(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	control := mesh.In("eu-west")

@@ -117,10 +117,10 @@ func TestStatusNamesExpiringProfilesThatAreInUse(t *testing.T) {
 	nightly, terraform, container := issue("nightly"), issue("terraform"), issue("container")
 	abandoned, leaver := issue("abandoned"), issue("leaver")
 
-	letPass(mesh, 40*oneDay, eu)
+	advanceClocks(mesh, 40*oneDay, eu)
 	abandoned.plan()
 
-	letPass(mesh, 20*oneDay, eu)
+	advanceClocks(mesh, 20*oneDay, eu)
 	mesh.RenewProfile()
 	nightly.saveSnapshot()
 	terraform.plan()
@@ -128,7 +128,7 @@ func TestStatusNamesExpiringProfilesThatAreInUse(t *testing.T) {
 	container.renewed() // the renewed file is discarded, as if it were lost with the container
 	wantProfileWarnings(t, mesh, "on day 60")
 
-	letPass(mesh, 20*oneDay, eu)
+	advanceClocks(mesh, 20*oneDay, eu)
 	container.renewed()
 	eu.Stop()
 	eu.Start()
@@ -143,10 +143,10 @@ func TestStatusNamesExpiringProfilesThatAreInUse(t *testing.T) {
 	wantProfileWarnings(t, mesh, "after a renewal and a revocation", "profile_copy container",
 		"profile_in_use nightly")
 
-	letPass(mesh, 20*oneDay, eu)
+	advanceClocks(mesh, 20*oneDay, eu)
 	wantProfileWarnings(t, mesh, "on day 100", "profile_in_use nightly")
 
-	letPass(mesh, 20*oneDay, eu)
+	advanceClocks(mesh, 20*oneDay, eu)
 	wantProfileWarnings(t, mesh, "on day 120")
 }
 
@@ -170,7 +170,7 @@ func TestNewLeaderKnowsTheLastSnapshotAndWhoSavedIt(t *testing.T) {
 		t.Errorf("last-snapshot metric before the first snapshot = %s, want it absent", at)
 	}
 
-	letPass(mesh, 80*oneDay, mesh.Regions()...)
+	advanceClocks(mesh, 80*oneDay, mesh.Regions()...)
 	mesh.RenewProfile()
 	before := mesh.Now().Add(-time.Minute)
 	// Retry, because an election can interrupt the commit that records the snapshot.

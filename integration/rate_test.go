@@ -126,7 +126,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 	}
 
 	const problem = `{"type":"urn:iapmesh:problem:rate_limited"`
-	connects := func(scheme, upstream, more string) protocol {
+	tunnelProtocol := func(scheme, upstream, more string) protocol {
 		server := mesh.Serve(http.NotFoundHandler()).Listener.Addr().String() // any server will do, because no client logs in
 		_, port, _ := net.SplitHostPort(server)
 		return protocol{fmt.Sprintf("upstreams: [{url: '%s://%s', %s}], %s", scheme, server, upstream, more),
@@ -134,7 +134,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 				"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==", tunnel.HeaderGateways+": "+scheme),
 			"101", "429 " + problem + `,"title":"Too many new connections"`}
 	}
-	asks := func(path string, more ...string) func(rateCaller) (string, string) {
+	forwardAuth := func(path string, more ...string) func(rateCaller) (string, string) {
 		return get("/oauth2/auth", append(more, "X-Forwarded-For: 203.0.113.9", "X-Forwarded-Proto: https",
 			"X-Forwarded-Host: "+nodetest.EchoHost, "X-Forwarded-Uri: "+path, "X-Forwarded-Method: POST")...)
 	}
@@ -148,18 +148,18 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 				"Content-Type: application/json")
 		}, "200", `429 {"jsonrpc":"2.0","id":7,"error":{"code":429`},
 		"kubernetes": {web("/") + ", kubernetes: {}", get("/api/v1/pods"), "200", `429 {"kind":"Status"`},
-		"traefik":    {"path: /traefik", asks("/traefik"), "200", "429 " + problem},
+		"traefik":    {"path: /traefik", forwardAuth("/traefik"), "200", "429 " + problem},
 		// A gRPC error is sent with HTTP status 200, which an ingress would take as permission, so this refusal
 		// must be a plain 429.
-		"traefik-grpc": {"path: /rpc", asks("/rpc", "Content-Type: application/grpc"), "200", "429 " + problem},
+		"traefik-grpc": {"path: /rpc", forwardAuth("/rpc", "Content-Type: application/grpc"), "200", "429 " + problem},
 		"nginx": {"path: /nginx", get("/oauth2/auth", "X-Forwarded-For: 203.0.113.9", "X-Original-Method: GET",
 			"X-Original-Url: https://"+nodetest.EchoHost+"/nginx"), "200", "403 " + problem},
-		"tcp": connects("tcp", "", ""),
-		"ssh": connects("ssh",
+		"tcp": tunnelProtocol("tcp", "", ""),
+		"ssh": tunnelProtocol("ssh",
 			"host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl",
 			"ssh: {accounts: [deploy]}"),
-		"postgres": connects("postgres", "region: eu-west", "postgres: {accounts: {reader: db}}"),
-		"mysql":    connects("mysql", "region: eu-west", "mysql: {accounts: {reader: db}}"),
+		"postgres": tunnelProtocol("postgres", "region: eu-west", "postgres: {accounts: {reader: db}}"),
+		"mysql":    tunnelProtocol("mysql", "region: eu-west", "mysql: {accounts: {reader: db}}"),
 	}
 
 	settings, _, _ := strings.Cut(mesh.Configuration(), "---")
@@ -205,7 +205,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 	})
 }
 
-func TestRequestThroughARelayCountsOnce(t *testing.T) {
+func TestRelayedRequestCountsOnceTowardsRateLimit(t *testing.T) {
 	t.Parallel()
 	mesh := startRelayed(t, 1)
 	app := mesh.Serve(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
@@ -216,7 +216,7 @@ func TestRequestThroughARelayCountsOnce(t *testing.T) {
 	mesh.Apply(route("plant-free", "") + route("plant-limited", "rate: 2/h\n"))
 	ana := mesh.home.SignIn("ana@example.com")
 
-	mesh.cutsHome()
+	mesh.cutHomeFromSite()
 	for _, at := range []*nodetest.Region{mesh.home, mesh.relays[0]} {
 		mesh.Eventually(at.Name+" reaches the site", func() bool {
 			return ana.Poll(at, nodetest.EchoHost, "/plant-free") == http.StatusOK

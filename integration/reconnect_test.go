@@ -142,7 +142,7 @@ func TestProxiesFollowRestoreAfterRotations(t *testing.T) {
 
 	mesh.Confirm("off-1", "gone-1")
 	awaitSignIn(mesh, running)
-	blocks(t, mesh, running, "bob@example.com")
+	requireSignInBlocked(t, mesh, running, "bob@example.com")
 
 	t.Log("a proxy that was off is listed as unconfirmed until it confirms that it has stopped serving")
 	namesOff := func(zone string) bool {
@@ -167,7 +167,7 @@ func TestProxiesFollowRestoreAfterRotations(t *testing.T) {
 	awaitSignIn(mesh, off)
 }
 
-func TestYoungerProxiesReportAndRejoinAfterRestore(t *testing.T) {
+func TestProxiesNewerThanSnapshotReportDenialsAndRejoin(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	control := mesh.In("eu-west")
@@ -208,7 +208,7 @@ func TestYoungerProxiesReportAndRejoinAfterRestore(t *testing.T) {
 	}
 	awaitRejoin(t, young)
 	awaitSignIn(mesh, young)
-	blocks(t, mesh, young, "bob@example.com")
+	requireSignInBlocked(t, mesh, young, "bob@example.com")
 	awaitRemoval(t, lostKey, "it rejoins when you start it with a valid key")
 }
 
@@ -288,7 +288,7 @@ func TestForgottenProxyHonorsLostRevocations(t *testing.T) {
 	awaitStop(t, mesh, quarantined, ana, "quarantined")
 }
 
-func TestRevokedProxyIsNamedUntilItConfirms(t *testing.T) {
+func TestRevokedProxyIsListedAsUnconfirmedUntilItStops(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -315,7 +315,7 @@ func TestRevokedProxyIsNamedUntilItConfirms(t *testing.T) {
 	}
 }
 
-func TestProxyStopsIfItsReleaseWasLost(t *testing.T) {
+func TestProxyStopsServingIfReleaseFromQuarantineIsLost(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -349,7 +349,7 @@ func TestPartitionedProxyFollowsAfterTwoRestores(t *testing.T) {
 	awaitSignIn(mesh, edge)
 }
 
-func TestProxyInLostEpochStops(t *testing.T) {
+func TestProxyStopsServingIfItsEpochIsLost(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -374,7 +374,7 @@ func TestProxyInLostEpochStops(t *testing.T) {
 	}
 }
 
-func TestSurvivingControlNodeReportsAndEndsAfterRestore(t *testing.T) {
+func TestSurvivingControlNodeReportsDenialsAndStopsAfterRestore(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	survivor := mesh.In("us-east")
@@ -445,7 +445,7 @@ func TestOldQuorumStopsAfterRestore(t *testing.T) {
 
 			mesh.Confirm()
 			awaitSignIn(mesh, edge)
-			blocks(t, mesh, edge, "bob@example.com")
+			requireSignInBlocked(t, mesh, edge, "bob@example.com")
 		})
 	}
 }

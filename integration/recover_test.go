@@ -22,7 +22,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestASurvivorRecoversTheMesh(t *testing.T) {
+func TestRecoverRebuildsMeshFromSurvivingControlNode(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	mesh.AddNode("edge", "proxy")
@@ -59,7 +59,7 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 	}
 
 	survivor.Start()
-	closed(t, mesh, []string{"eu-west"}, ana, bob)
+	requireClosedByRestore(t, mesh, []string{"eu-west"}, ana, bob)
 	if got := mesh.Node("us-east-1").Node.State; got != iapmeshv1.NodeState_NODE_STATE_LEFT {
 		t.Errorf("us-east-1 is %s, want left", got)
 	}
@@ -71,7 +71,7 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 			func() bool { return region.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
 		region.EventuallyRefuses(ana)
 		region.EventuallyRefuses(bob)
-		blocks(t, mesh, region, "bob@example.com")
+		requireSignInBlocked(t, mesh, region, "bob@example.com")
 	}
 
 	// A lost control node rejoins with an empty disk under its old name, and becomes a voter again.
@@ -89,7 +89,7 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 }
 
 // Decisions that a quorum made without the survivor may be in the audit logs on the survivor's own disk.
-func TestASurvivorReadsTheTrailsOnItsOwnDisk(t *testing.T) {
+func TestRecoverReadsDenialsFromLocalAuditLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	survivor := mesh.In("eu-west")
@@ -126,10 +126,10 @@ func TestASurvivorReadsTheTrailsOnItsOwnDisk(t *testing.T) {
 	}
 	survivor.Start()
 	mesh.Confirm()
-	blocks(t, mesh, survivor, "bob@example.com")
+	requireSignInBlocked(t, mesh, survivor, "bob@example.com")
 }
 
-func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
+func TestControlNodeLeftOutOfRecoveryReportsItsDenials(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	survivor, behind := mesh.In("eu-west"), mesh.In("us-east")
@@ -161,16 +161,16 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 		t.Errorf("the node that was left out of the recovery exited with %v, want a RemovedError with the state left", err)
 	}
 
-	told := false
+	reportedByNode := false
 	for _, d := range mesh.Pending().Refused {
-		told = told || d.Kind == "user" && d.Value == mallory.Subject && d.Block &&
+		reportedByNode = reportedByNode || d.Kind == "user" && d.Value == mallory.Subject && d.Block &&
 			d.Source == "node/"+removed.NodeID
 	}
-	if !told {
+	if !reportedByNode {
 		t.Errorf("pending denials = %v, want Mallory's block as reported by us-east", mesh.Pending().Refused)
 	}
 	mesh.Confirm()
-	blocks(t, mesh, survivor, "mallory@example.com")
+	requireSignInBlocked(t, mesh, survivor, "mallory@example.com")
 
 	// us-east has confirmed that it stopped, but ap-south has not been heard from.
 	var unconfirmed []string
@@ -188,7 +188,7 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 	}
 }
 
-func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
+func TestMeshIsRecreatedFromSnapshotAndKeepsLaterBlocks(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edge := mesh.AddNode("edge", "proxy")
@@ -213,11 +213,11 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 	}
 	edge.Serves(ana, http.StatusOK) // the proxy keeps serving from its local view
 
-	anew := mesh.In("eu-west")
+	recreated := mesh.In("eu-west")
 	mesh.Cut("edge")
-	anew.Rebootstrap(saved, reported...)
-	anew.Start()
-	closed(t, mesh, []string{"eu-west"}, ana, bob)
+	recreated.Rebootstrap(saved, reported...)
+	recreated.Start()
+	requireClosedByRestore(t, mesh, []string{"eu-west"}, ana, bob)
 
 	if err := mesh.TryConfirm(); !fault.Is(err, fault.Conflict) ||
 		!strings.Contains(err.Error(), "has not reported its denials yet: edge-1") {
@@ -242,7 +242,7 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 	}
 
 	// The proxy learns of the restore from the new control node, and stops serving from its old view.
-	closed(t, mesh, []string{"edge"}, ana, bob, mallory)
+	requireClosedByRestore(t, mesh, []string{"edge"}, ana, bob, mallory)
 	mesh.Eventually("the proxy has reported that Mallory is blocked", func() bool {
 		for _, d := range mesh.Pending().Refused {
 			if d.Kind == "user" && d.Value == mallory.Subject && strings.HasPrefix(d.Source, "node/") {
@@ -253,11 +253,11 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 	})
 
 	mesh.Confirm()
-	for _, region := range []*nodetest.Region{anew, edge} { // the proxy recovers without intervention
+	for _, region := range []*nodetest.Region{recreated, edge} { // the proxy recovers without intervention
 		mesh.Eventually(region.Name+" signs in",
 			func() bool { return region.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
 		for _, user := range []string{"bob@example.com", "mallory@example.com"} {
-			blocks(t, mesh, region, user)
+			requireSignInBlocked(t, mesh, region, user)
 		}
 		region.EventuallyRefuses(ana)
 	}
@@ -268,7 +268,7 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 
 // A node may know of far more denials than fit in one report. It must send the rest as soon as it can,
 // until all are reported.
-func TestANodeTellsAllThatItRemembers(t *testing.T) {
+func TestNodeReportsAllDenialsInSeveralBatches(t *testing.T) {
 	t.Parallel()
 	const many = 300
 	mesh := nodetest.Start(t, "eu-west")
@@ -282,10 +282,10 @@ func TestANodeTellsAllThatItRemembers(t *testing.T) {
 	mesh.Block(mallory.Subject)
 	edge.EventuallyRefuses(mallory)
 
-	anew := mesh.In("eu-west")
-	anew.Stop()
-	anew.Rebootstrap(saved)
-	anew.Start()
+	recreated := mesh.In("eu-west")
+	recreated.Stop()
+	recreated.Rebootstrap(saved)
+	recreated.Start()
 
 	mesh.Eventually("the restored mesh has a leader", func() bool {
 		status, err := mesh.TryStatus()
@@ -303,10 +303,10 @@ func TestANodeTellsAllThatItRemembers(t *testing.T) {
 	if blocked != many+1 {
 		t.Errorf("%d users are blocked after the confirmation, want %d", blocked, many+1)
 	}
-	blocks(t, mesh, anew, "mallory@example.com")
+	requireSignInBlocked(t, mesh, recreated, "mallory@example.com")
 }
 
-func TestARestoreIntoAUsedEpochSaysWhichEpochToUse(t *testing.T) {
+func TestRestoreIntoUsedEpochSuggestsNextEpoch(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.AddNode("edge", "proxy")
@@ -316,10 +316,10 @@ func TestARestoreIntoAUsedEpochSaysWhichEpochToUse(t *testing.T) {
 	mesh.Eventually("the proxy is in the new epoch",
 		func() bool { return mesh.Node("edge-1").GetReport().GetRevision().GetEpoch() == 2 })
 
-	anew := mesh.In("eu-west")
-	anew.Stop()
-	anew.Rebootstrap(saved)
-	anew.Start()
+	recreated := mesh.In("eu-west")
+	recreated.Stop()
+	recreated.Rebootstrap(saved)
+	recreated.Start()
 
 	const advice = "edge-1 is in epoch 2: restore again with --epoch 3"
 	mesh.Eventually("the mesh's status advises restoring with --epoch 3", func() bool {

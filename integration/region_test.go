@@ -14,15 +14,15 @@ import (
 
 // pinUpstreamsToRegion configures all upstreams as reachable from only one region. The header
 // X-Iapmesh-Region tells the applications which region's node has connected to them.
-func onlyIn(mesh *nodetest.Mesh, region string) {
+func pinUpstreamsToRegion(mesh *nodetest.Mesh, region string) {
 	mesh.Apply(strings.ReplaceAll(mesh.Configuration(), "upstreams: [{", "upstreams: [{region: "+region+", "))
 }
 
-func TestAnApplicationOfOneRegionIsServedInAll(t *testing.T) {
+func TestRegionalUpstreamIsServedFromEveryRegion(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	here, there := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
-	onlyIn(mesh, there.Name)
+	pinUpstreamsToRegion(mesh, there.Name)
 	ana := here.SignIn("ana@example.com")
 
 	for _, region := range mesh.Regions() {

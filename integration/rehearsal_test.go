@@ -30,7 +30,7 @@ func awaitDoctorCause(t *testing.T, mesh *nodetest.Mesh, text string) {
 	})
 }
 
-func TestDeadJoinKeyIsAWarning(t *testing.T) {
+func TestUnusableJoinKeyCausesWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("fleet", nil)
@@ -51,7 +51,7 @@ func TestDeadJoinKeyIsAWarning(t *testing.T) {
 	awaitWarnings(t, mesh)
 }
 
-func TestStaleJoinAddressesAreAWarning(t *testing.T) {
+func TestDoctorFindsStaleJoinAddresses(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	front := mesh.AddNode("front", "proxy")
@@ -74,7 +74,7 @@ func TestStaleJoinAddressesAreAWarning(t *testing.T) {
 	})
 }
 
-func TestJoinTokenIsRehearsedWithoutUsingTheKey(t *testing.T) {
+func TestJoinDryRunChecksTokenWithoutUsingKey(t *testing.T) {
 	t.Parallel()
 	mesh, platform := nodetest.Start(t, "eu-west"), platformtest.Start(t)
 	secret := mesh.NewSecret().AsPublic()
@@ -127,7 +127,7 @@ func TestJoinTokenIsRehearsedWithoutUsingTheKey(t *testing.T) {
 	}
 }
 
-func TestFailingJoinTokenCommandIsAWarning(t *testing.T) {
+func TestFailingJoinTokenCommandCausesWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNodeWith("px", nodetest.NodeOptions{Key: mesh.IssueKey("fleet", nil), Probes: true})
@@ -138,8 +138,8 @@ func TestFailingJoinTokenCommandIsAWarning(t *testing.T) {
 	awaitWarnings(t, mesh, "join_key join.token.command fails")
 }
 
-func TestVaultSealIsRehearsed(t *testing.T) {
-	vault := new(transit)
+func TestVaultSealProblemsCauseRestartWarnings(t *testing.T) {
+	vault := new(fakeVaultTransit)
 	var left, renewals atomic.Int64
 	left.Store(3600)
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -171,7 +171,7 @@ func TestVaultSealIsRehearsed(t *testing.T) {
 	home.RestartWithProbes()
 	awaitWarnings(t, mesh, "restart the Vault token could not be renewed beyond")
 
-	vault.answer(http.StatusForbidden)
+	vault.failWithStatus(http.StatusForbidden)
 	awaitDoctorCause(t, mesh, "none of the key providers can unseal it")
 	awaitWarnings(t, mesh, "restart hashivault://mesh")
 

@@ -24,10 +24,10 @@ func BenchmarkRelayed(b *testing.B) {
 	defer plain.Close()
 	m.Apply(m.Configuration() + routeInto("plant", "plant-app", plain.URL))
 
-	m.cutsHome()
+	m.cutHomeFromSite()
 	near, ana := m.relays[0], m.home.SignIn("ana@example.com")
 	near.EventuallyServes(ana)
-	ways := []struct {
+	targets := []struct {
 		client *http.Client
 		url    string
 	}{
@@ -44,9 +44,9 @@ func BenchmarkRelayed(b *testing.B) {
 
 	for name, users := range map[string]int{"users=1": 1, "users=32": 32} {
 		b.Run(name, func(b *testing.B) {
-			each, spent := max(b.N/users, 1), make([][]float64, len(ways))
+			each, spent := max(b.N/users, 1), make([][]float64, len(targets))
 			for range rounds + 1 { // the first round only establishes the connections
-				for i, way := range ways {
+				for i, way := range targets {
 					before := cpu()
 					var running sync.WaitGroup
 					for range users {

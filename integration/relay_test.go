@@ -22,14 +22,14 @@ import (
 )
 
 // relayMesh is a mesh whose dial-out site can reach only the proxies that are meant to be relays.
-type relayed struct {
+type relayMesh struct {
 	*nodetest.Mesh
 	home, plant *nodetest.Region
 	relays      []*nodetest.Region
 }
 
-func startRelayed(t testing.TB, relays int) *relayed {
-	m := &relayed{Mesh: nodetest.StartPatient(t, "eu-west")}
+func startRelayed(t testing.TB, relays int) *relayMesh {
+	m := &relayMesh{Mesh: nodetest.StartPatient(t, "eu-west")}
 	m.home = m.In("eu-west")
 	for i := range relays {
 		m.relays = append(m.relays, m.AddNode(fmt.Sprint("relay", i), "proxy"))
@@ -40,7 +40,7 @@ func startRelayed(t testing.TB, relays int) *relayed {
 
 // cutHomeFromSite cuts the site's connections to the first proxy, and waits until the site is connected
 // only to the relays.
-func (m *relayed) cutsHome() {
+func (m *relayMesh) cutHomeFromSite() {
 	m.home.CutSpares()
 	m.Eventually("the site is connected only to the relays", func() bool {
 		r := m.Node("plant-1").GetReport().GetDialOut()
@@ -53,7 +53,7 @@ func isRelaying(r *nodetest.Region) bool {
 }
 
 // takeActiveRelay waits until a relay has a connection, removes that relay from m.relays, and returns it.
-func (m *relayed) inUse() (r *nodetest.Region) {
+func (m *relayMesh) takeActiveRelay() (r *nodetest.Region) {
 	m.Eventually("one of the relays has a relayed connection", func() bool {
 		i := slices.IndexFunc(m.relays, isRelaying)
 		if i >= 0 {
@@ -85,12 +85,12 @@ func awaitEnd(t *testing.T, stream <-chan struct{}, what string) {
 	}
 }
 
-func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
+func TestProxyUnreachableFromSiteUsesRelay(t *testing.T) {
 	t.Parallel()
 	m := startRelayed(t, 1)
 	ana := m.home.SignIn("ana@example.com")
-	onlyIn(m.Mesh, "plant")
-	m.cutsHome()
+	pinUpstreamsToRegion(m.Mesh, "plant")
+	m.cutHomeFromSite()
 
 	if echo := m.home.EventuallyServes(ana); echo.ServedBy != "plant" {
 		t.Errorf("the request reached the application from region %q, want \"plant\"", echo.ServedBy)
@@ -171,7 +171,7 @@ func startOrders(t *testing.T) *orders {
 	return o
 }
 
-func (o *orders) comeTo(m *nodetest.Mesh, r *nodetest.Region) {
+func (o *orders) connectThrough(m *nodetest.Mesh, r *nodetest.Region) {
 	o.client = clientAt(r.SignIn("ana@example.com"), r.Config().Listen.Proxy)
 	o.url = r.URL(nodetest.EchoHost, "/plant-orders/")
 	m.Eventually("the site accepts an order", func() bool { return o.post("", 1) == nil })
@@ -196,7 +196,7 @@ func (o *orders) post(query string, size int) error {
 
 // sendWhileNodeStops keeps slow requests in flight and sends further requests while a node stops. None may
 // fail. The slow requests complete once moved returns.
-func (o *orders) survive(stopping func() *nodetest.Region, moved func()) {
+func (o *orders) sendWhileNodeStops(stopping func() *nodetest.Region, moved func()) {
 	var users, stop sync.WaitGroup
 	var over atomic.Bool
 
@@ -229,13 +229,13 @@ func TestNoRequestFailsWhenARelayStops(t *testing.T) {
 	t.Parallel()
 	m, o := startRelayed(t, 3), startOrders(t)
 	m.Apply(m.Configuration() + routeInto("plant", "plant-orders", o.app.URL))
-	m.cutsHome()
-	o.comeTo(m.Mesh, m.home)
-	o.survive(m.inUse, func() {
+	m.cutHomeFromSite()
+	o.connectThrough(m.Mesh, m.home)
+	o.sendWhileNodeStops(m.takeActiveRelay, func() {
 		m.Eventually("new requests use another relay", func() bool { return slices.ContainsFunc(m.relays, isRelaying) })
 	})
 
-	second := m.inUse()
+	second := m.takeActiveRelay()
 	m.Cut(second.Name) // simulates a crash
 	m.Eventually("the connections of the crashed relay have closed", func() bool { return !isRelaying(second) })
 	if err := o.post("", 10); err != nil {
@@ -254,16 +254,16 @@ func TestNoRelayedRequestFailsWhenTheEntranceStops(t *testing.T) {
 	far.Start()
 
 	second := m.AddNode("second", "proxy")
-	way := startWayOut(t, first, second)
+	egressProxy := startEgressProxy(t, first, second)
 	m.Apply(strings.Replace(m.Configuration(), "name: mesh\n", "name: mesh\nentrance: sites.test\n", 1) +
 		routeInto("plant", "plant-orders", o.app.URL))
-	m.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: "sites.test", HTTPSProxy: way})
+	m.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: "sites.test", HTTPSProxy: egressProxy})
 
-	o.comeTo(m, far)
+	o.connectThrough(m, far)
 	if !slices.ContainsFunc([]*nodetest.Region{m.In("eu-west"), first, second}, isRelaying) {
 		t.Fatal("no proxy has a relayed connection, want the far proxy to use a relay")
 	}
-	o.survive(func() *nodetest.Region { return first }, func() {
+	o.sendWhileNodeStops(func() *nodetest.Region { return first }, func() {
 		m.Eventually("the site has connected to the second proxy", func() bool {
 			return strings.Contains(second.Metrics(), `iapmesh_entrance_connections{caller="site"}`)
 		})

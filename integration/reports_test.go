@@ -15,7 +15,7 @@ import (
 
 // When the identity provider tells one region that a user has signed out or is disabled, the user's
 // sessions and streams end in all regions.
-func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
+func TestProviderLogoutEndsSessionsInEveryRegion(t *testing.T) {
 	t.Parallel()
 	// With one control node, a busy machine causes no elections. Reports get 503 during an election, and a new
 	// leader does not recognize a repeated token.

@@ -91,7 +91,7 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 	pages.Wait()
 }
 
-func TestAStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
+func TestStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")

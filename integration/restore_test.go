@@ -15,7 +15,7 @@ import (
 
 // startMeshWithTwoProxies starts three control nodes and the proxies "loyal" and "thief", each of which
 // joins with its own key.
-func wholeMesh(t *testing.T) (mesh *nodetest.Mesh, trustedKey, thiefKey string) {
+func startMeshWithTwoProxies(t *testing.T) (mesh *nodetest.Mesh, trustedKey, thiefKey string) {
 	t.Helper()
 	mesh = nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	trustedKey = mesh.UseKey("loyal", iapmeshv1.Role_ROLE_PROXY)
@@ -27,7 +27,7 @@ func wholeMesh(t *testing.T) (mesh *nodetest.Mesh, trustedKey, thiefKey string) 
 
 // requireSignInBlocked waits until a region refuses a user's sign-in as blocked. It fails the test if any
 // attempt succeeds.
-func blocks(t *testing.T, mesh *nodetest.Mesh, region *nodetest.Region, user string) {
+func requireSignInBlocked(t *testing.T, mesh *nodetest.Mesh, region *nodetest.Region, user string) {
 	t.Helper()
 	mesh.Eventually(region.Name+" blocks "+user, func() bool {
 		resp := region.TrySignIn(user)
@@ -40,7 +40,7 @@ func blocks(t *testing.T, mesh *nodetest.Mesh, region *nodetest.Region, user str
 
 // requireClosedByRestore waits until each region reports that the mesh was restored and awaits an
 // operator's confirmation, and checks that it refuses every session with 503.
-func closed(t *testing.T, mesh *nodetest.Mesh, regions []string, sessions ...*nodetest.Session) {
+func requireClosedByRestore(t *testing.T, mesh *nodetest.Mesh, regions []string, sessions ...*nodetest.Session) {
 	t.Helper()
 	for _, name := range regions {
 		region := mesh.In(name)
@@ -56,9 +56,9 @@ func closed(t *testing.T, mesh *nodetest.Mesh, regions []string, sessions ...*no
 	}
 }
 
-func TestARestoreNeverUnrevokes(t *testing.T) {
+func TestRestoreKeepsRevocationsMadeAfterSnapshot(t *testing.T) {
 	t.Parallel()
-	mesh, trustedKey, thiefKey := wholeMesh(t)
+	mesh, trustedKey, thiefKey := startMeshWithTwoProxies(t)
 	control := []string{"eu-west", "us-east", "ap-south"}
 	ana, bob := mesh.In("eu-west").SignIn("ana@example.com"), mesh.In("us-east").SignIn("bob@example.com")
 	stream := mesh.In("ap-south").Stream(ana)
@@ -114,7 +114,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 		t.Error("a stream from before the restore stays open, want it closed")
 	}
 
-	closed(t, mesh, control, ana, bob)
+	requireClosedByRestore(t, mesh, control, ana, bob)
 	mesh.Eventually("the quarantined proxy loyal-1 refuses all requests", func() bool {
 		return ana.Poll(mesh.In("loyal"), nodetest.EchoHost, "/whoami") >= 400 &&
 			mesh.In("loyal").Visit(nodetest.EchoHost, "/whoami").StatusCode >= 400
@@ -156,7 +156,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 		})
 		region.EventuallyRefuses(ana)
 		region.EventuallyRefuses(bob)
-		blocks(t, mesh, region, "bob@example.com")
+		requireSignInBlocked(t, mesh, region, "bob@example.com")
 	}
 
 	if resp := ana.Get(mesh.In("eu-west"), nodetest.FinanceHost,
@@ -207,7 +207,7 @@ func otherThan(mesh *nodetest.Mesh, r *nodetest.Region) *nodetest.Region {
 
 // If the leader dies in the middle of a restore, the next leader continues it, and the administrator's call
 // succeeds.
-func TestARestoreOutlivesItsLeader(t *testing.T) {
+func TestRestoreSurvivesLeaderFailure(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	owner := dialOwner(t, mesh)
@@ -253,7 +253,7 @@ func TestARestoreOutlivesItsLeader(t *testing.T) {
 	}
 
 	leader.Start() // the former leader must also refuse users until the confirmation
-	closed(t, mesh, []string{leader.Name, follower.Name})
+	requireClosedByRestore(t, mesh, []string{leader.Name, follower.Name})
 	mesh.Confirm()
 	mesh.Eventually("every key is active but the revoked one", func() bool {
 		keys := mesh.Keys("")

@@ -41,7 +41,7 @@ func TestSecondControlNodeRecoversMeshAfterRestore(t *testing.T) {
 				mesh.Eventually(region.Name+" signs in", func() bool {
 					return region.TrySignIn("ana@example.com").StatusCode == http.StatusOK
 				})
-				blocks(t, mesh, region, "bob@example.com")
+				requireSignInBlocked(t, mesh, region, "bob@example.com")
 			}
 		})
 	}

@@ -9,7 +9,7 @@ import (
 
 // This is the guarantee of `revoke --wait`: a revocation is reported as in force everywhere only once every
 // node refuses the user.
-func TestARevocationIsSaidToBeInForceEverywhereOnlyWhenEveryNodeRefusesTheUser(t *testing.T) {
+func TestRevocationWaitReturnsOnlyAfterEveryNodeEnforcesIt(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	away := mesh.Follower()

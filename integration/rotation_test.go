@@ -19,7 +19,7 @@ import (
 
 // A key that would expire within seconds is rotated into a file repeatedly, and a new node joins with the
 // key in that file.
-func TestAKeyRotatesByItself(t *testing.T) {
+func TestScheduledKeyRotatesIntoFile(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	rotator := mesh.In("us-east")
@@ -115,7 +115,7 @@ func mustCommit(t *testing.T, err error) {
 // Only a key's rotator may propose a successor or complete a rotation; any other node is refused, even a
 // control node. A node that joins with a key that is only proposed is asked to retry, and joins once the
 // rotation is complete.
-func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
+func TestOnlyRotatorCanProposeAndCompleteRotation(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	rotator := mesh.In("us-east")
@@ -160,7 +160,7 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 		if err := os.WriteFile(file, []byte(next.String()), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		retryAfter := func() (lines string) { // the counters of all control nodes
+		unavailableJoinCounts := func() (lines string) { // the counters of all control nodes
 			for _, name := range []string{"eu-west", "us-east", "ap-south"} {
 				_, after, _ := strings.Cut(mesh.In(name).Metrics(), `iapmesh_join_attempts_total{result="unavailable"}`)
 				line, _, _ := strings.Cut(after, "\n")
@@ -169,9 +169,9 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 			return lines
 		}
 
-		before := retryAfter()
+		before := unavailableJoinCounts()
 		early := mesh.StartNodeByKey(file, "edge", "proxy")
-		mesh.Eventually("the early join has been asked to retry", func() bool { return retryAfter() != before })
+		mesh.Eventually("the early join has been asked to retry", func() bool { return unavailableJoinCounts() != before })
 		if err := complete(region, next); err != nil {
 			t.Errorf("CompleteRotation by the rotator: got error %v, want success", err)
 		}

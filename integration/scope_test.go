@@ -78,7 +78,7 @@ func (th thief) forge(t *testing.T, subject string, at *iapmeshv1.Revision) stri
 
 // A node that joined with a key for some routes is trusted only for those routes. Sessions that it signs
 // are valid nowhere else, even if an attacker has its whole disk.
-func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
+func TestSessionsSignedByScopedNodeAreValidOnlyOnItsRoutes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	home := mesh.In("eu-west")
@@ -123,13 +123,13 @@ func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
 
 // A node that was away for more than a day becomes active again by proving its key. A node that was away
 // for a week has left the mesh.
-func TestANodeThatWasAwayForDaysComesBack(t *testing.T) {
+func TestExpiredNodeReturnsButNotAfterAWeek(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	a, b := mesh.AddNode("a", "proxy"), mesh.AddNode("b", "proxy")
 	mesh.AwaitVoters() // wait until both have confirmed their joins; an unconfirmed node leaves instead of expiring
 
-	becomes := func(name string, want iapmeshv1.NodeState) {
+	awaitState := func(name string, want iapmeshv1.NodeState) {
 		mesh.Eventually(name+" becomes "+want.String(), func() bool {
 			// The status may fail at first: a client has no view, so it trusts no node until the leader's
 			// certificate is renewed.
@@ -146,16 +146,16 @@ func TestANodeThatWasAwayForDaysComesBack(t *testing.T) {
 	a.Stop()
 	b.Stop()
 	mesh.Drift(25 * time.Hour) // also moves the leader's clock, as if the leader had been listening all that time
-	becomes("a", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
-	becomes("b", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
+	awaitState("a", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
+	awaitState("b", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
 
 	a.Start()
-	becomes("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE)
+	awaitState("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE)
 	a.AwaitReady()
 
 	mesh.Drift(7 * 24 * time.Hour)
-	becomes("b", iapmeshv1.NodeState_NODE_STATE_LEFT)
-	becomes("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE) // the running node stays active despite the clock change
+	awaitState("b", iapmeshv1.NodeState_NODE_STATE_LEFT)
+	awaitState("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE) // the running node stays active despite the clock change
 	b.Start()
 	var removed *membership.RemovedError
 	if err := b.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {

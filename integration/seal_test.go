@@ -24,14 +24,14 @@ import (
 
 // fakeVaultTransit implements as much of Vault's transit engine as a seal needs: it returns the plaintext
 // for any ciphertext that it has issued.
-type transit struct {
+type fakeVaultTransit struct {
 	mu     sync.Mutex
 	status int // if not 0, every request fails with this HTTP status
 	calls  int
 	held   []string
 }
 
-func (v *transit) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (v *fakeVaultTransit) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.calls++
@@ -54,32 +54,32 @@ func (v *transit) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	_ = json.NewEncoder(w).Encode(map[string]any{"data": data})
 }
 
-func (v *transit) answer(status int) (calls int) {
+func (v *fakeVaultTransit) failWithStatus(status int) (calls int) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.status = status
 	return v.calls
 }
 
-func (v *transit) called() int {
+func (v *fakeVaultTransit) callCount() int {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	return v.calls
 }
 
 // logBuffer is a log destination that a test can read while it is being written.
-type logbook struct {
+type logBuffer struct {
 	mu   sync.Mutex
 	text bytes.Buffer
 }
 
-func (l *logbook) Write(p []byte) (int, error) {
+func (l *logBuffer) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.Write(p)
 }
 
-func (l *logbook) count(text string) int {
+func (l *logBuffer) count(text string) int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return strings.Count(l.text.String(), text)
@@ -87,9 +87,9 @@ func (l *logbook) count(text string) int {
 
 // vaultSealedConfig starts a fake Vault, and returns it with the configuration of a control node that it
 // seals.
-func firstNode(t *testing.T) (*transit, node.Config) {
+func vaultSealedConfig(t *testing.T) (*fakeVaultTransit, node.Config) {
 	t.Helper()
-	vault := new(transit)
+	vault := new(fakeVaultTransit)
 	server := httptest.NewServer(vault)
 	t.Cleanup(server.Close)
 	t.Setenv("VAULT_ADDR", server.URL)
@@ -102,51 +102,51 @@ func firstNode(t *testing.T) (*transit, node.Config) {
 	return vault, c
 }
 
-func TestANodeWaitsForTheServiceThatSealsIt(t *testing.T) {
-	vault, c := firstNode(t)
-	vault.answer(http.StatusServiceUnavailable)
+func TestNodeWaitsForUnavailableKeyProvider(t *testing.T) {
+	vault, c := vaultSealedConfig(t)
+	vault.failWithStatus(http.StatusServiceUnavailable)
 	if _, err := bootstrap.Init(t.Context(), bootstrap.InitConfig{Config: c, TrustDomain: "mesh.test",
 		Admin: "ana"}); !fault.Is(err, fault.Unavailable) {
 		t.Fatalf("Init while Vault is unavailable: got error %v, want Unavailable without waiting", err)
 	}
 
-	vault.answer(0)
+	vault.failWithStatus(0)
 	if _, err := bootstrap.Init(t.Context(), bootstrap.InitConfig{Config: c, TrustDomain: "mesh.test",
 		Admin: "ana"}); err != nil {
 		t.Fatal(err)
 	}
 
-	before := vault.answer(http.StatusServiceUnavailable)
-	log := new(logbook)
+	before := vault.failWithStatus(http.StatusServiceUnavailable)
+	log := new(logBuffer)
 	opened := make(chan error, 1)
 	go func() {
 		_, err := node.NewIn(t.Context(), c, node.Env{Logger: slog.New(slog.NewTextHandler(log, nil))})
 		opened <- err
 	}()
 	waittest.Eventually(t, "the node is live but not ready, and /readyz names the key provider", func() bool {
-		return probe(t, c, "/healthz") == `200 {"status":"ok"}` &&
-			strings.Contains(probe(t, c, "/readyz"), "hashivault://mesh")
+		return getOps(t, c, "/healthz") == `200 {"status":"ok"}` &&
+			strings.Contains(getOps(t, c, "/readyz"), "hashivault://mesh")
 	})
-	waittest.Eventually(t, "the node has tried Vault three times", func() bool { return vault.called() >= before+3 })
+	waittest.Eventually(t, "the node has tried Vault three times", func() bool { return vault.callCount() >= before+3 })
 
 	if n := log.count("waiting for a key provider"); n != 1 {
 		t.Errorf("\"waiting for a key provider\" was logged %d times, want once", n)
 	}
 
-	vault.answer(0)
+	vault.failWithStatus(0)
 	if err := <-opened; err != nil {
 		t.Fatalf("NewIn after Vault became available: got error %v, want success", err)
 	}
 	if log.count("key_provider=hashivault://mesh") != 1 {
 		t.Error("the log does not name Vault exactly once as the key provider that unsealed the node")
 	}
-	if got := probe(t, c, "/healthz"); !strings.Contains(got, "refused") {
+	if got := getOps(t, c, "/healthz"); !strings.Contains(got, "refused") {
 		t.Errorf("GET /healthz after NewIn returned = %s, want the connection refused so that the node can use the address",
 			got)
 	}
 }
 
-func probe(t *testing.T, c node.Config, path string) string {
+func getOps(t *testing.T, c node.Config, path string) string {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+c.Listen.Ops+path, nil)
 	if err != nil {
@@ -163,8 +163,8 @@ func probe(t *testing.T, c node.Config, path string) string {
 	return fmt.Sprint(resp.StatusCode, " ", strings.TrimSpace(body.String()))
 }
 
-func TestAnotherKeeperOpensWhereTheServiceDoesNot(t *testing.T) {
-	vault, c := firstNode(t)
+func TestSecondKeyProviderUnsealsWhenVaultIsDown(t *testing.T) {
+	vault, c := vaultSealedConfig(t)
 	key := seal.KeyFileURL(filepath.Join(t.TempDir(), "recovery.key"))
 	c.Seal = append(c.Seal, key)
 	if _, err := bootstrap.Init(t.Context(), bootstrap.InitConfig{Config: c, TrustDomain: "mesh.test",
@@ -172,28 +172,28 @@ func TestAnotherKeeperOpensWhereTheServiceDoesNot(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	vault.answer(http.StatusServiceUnavailable)
-	log := new(logbook)
+	vault.failWithStatus(http.StatusServiceUnavailable)
+	log := new(logBuffer)
 	if _, err := node.NewIn(t.Context(), c,
 		node.Env{Logger: slog.New(slog.NewTextHandler(log, nil))}); err != nil || log.count("key_provider="+key) != 1 {
 		t.Errorf("NewIn while Vault is down: got error %v, want success and a log line that names the key file", err)
 	}
 }
 
-func TestWaitingEndsWhereItDoesNotHelp(t *testing.T) {
-	vault, c := firstNode(t)
+func TestNodeStopsWaitingForKeyProviderOnRefusalOrCancel(t *testing.T) {
+	vault, c := vaultSealedConfig(t)
 	if _, err := bootstrap.Init(t.Context(), bootstrap.InitConfig{Config: c, TrustDomain: "mesh.test",
 		Admin: "ana"}); err != nil {
 		t.Fatal(err)
 	}
-	before := vault.answer(http.StatusForbidden)
+	before := vault.failWithStatus(http.StatusForbidden)
 	if _, err := node.NewIn(t.Context(), c, node.Env{}); !fault.Is(err, fault.Invalid) ||
-		vault.called() != before+1 {
+		vault.callCount() != before+1 {
 		t.Errorf("NewIn when Vault refuses the token: %d attempts and error %v, want 1 attempt and Invalid",
-			vault.called()-before, err)
+			vault.callCount()-before, err)
 	}
 
-	vault.answer(http.StatusServiceUnavailable)
+	vault.failWithStatus(http.StatusServiceUnavailable)
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
 	if _, err := node.NewIn(ctx, c, node.Env{}); !fault.Is(err, fault.Unavailable) {

@@ -19,7 +19,7 @@ import (
 )
 
 // A job gets a token from its platform, and uses it to call an application through every region.
-func TestAServiceCallsInEveryRegionWithItsPlatformsToken(t *testing.T) {
+func TestServiceWithPlatformTokenIsServedInEveryRegion(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)

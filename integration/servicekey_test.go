@@ -13,7 +13,7 @@ import (
 
 // After a rotation, a service can use both the old and the new key in every region, until the old key is
 // revoked. The revocation also closes the requests that are open with the old key.
-func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
+func TestServiceKeyRotationKeepsOldKeyUntilRevoked(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.AddNode("us-east", "proxy").AwaitReady()
@@ -26,7 +26,7 @@ func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
 		}
 		return mesh.Program("key "+key.ID(), signed)
 	}
-	served := func(r *nodetest.Region, s *nodetest.Session) {
+	awaitServed := func(r *nodetest.Region, s *nodetest.Session) {
 		t.Helper()
 		mesh.Eventually(r.Name+" knows the key of "+s.User, func() bool {
 			return s.Poll(r, nodetest.EchoHost, "/whoami") == http.StatusOK
@@ -39,7 +39,7 @@ func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
 	})
 	before := token(secret)
 	for _, r := range mesh.Regions() {
-		served(r, before)
+		awaitServed(r, before)
 		if echo := r.Verifies(before); echo.Claims.Subject != "service/ci" {
 			t.Errorf("subject in the assertion from %s = %q, want service/ci", r.Name, echo.Claims.Subject)
 		}
@@ -48,7 +48,7 @@ func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
 	next := mesh.RotateKeyWithGrace("ci", time.Hour)
 	after := token(next)
 	for _, r := range mesh.Regions() {
-		served(r, after)
+		awaitServed(r, after)
 		r.Serves(before, http.StatusOK)
 	}
 

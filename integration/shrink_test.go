@@ -10,7 +10,7 @@ import (
 )
 
 // stopAndLeave stops a node and makes it leave the mesh.
-func leaves(t *testing.T, r *nodetest.Region) {
+func stopAndLeave(t *testing.T, r *nodetest.Region) {
 	t.Helper()
 	r.Stop()
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
@@ -33,21 +33,21 @@ func makeLeader(mesh *nodetest.Mesh, r *nodetest.Region) {
 
 // startShrunkMesh starts three control nodes and makes one of them leave. Of the remaining two, only one
 // votes; the other, which is also the aggregator, follows it.
-func twoOfThree(t *testing.T) (mesh *nodetest.Mesh, voter, follower *nodetest.Region) {
+func startShrunkMesh(t *testing.T) (mesh *nodetest.Mesh, voter, follower *nodetest.Region) {
 	t.Helper()
 	mesh = nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	makeLeader(mesh, mesh.In("us-east"))
-	leaves(t, mesh.In("us-east"))
+	stopAndLeave(t, mesh.In("us-east"))
 	mesh.AwaitVoters()
 	makeLeader(mesh, mesh.In("ap-south"))
 	return mesh, mesh.In("ap-south"), mesh.In("eu-west")
 }
 
-func TestThreeControlNodesBecomeOneAndThreeAgain(t *testing.T) {
+func TestControlPlaneShrinksToOneNodeAndGrowsBack(t *testing.T) {
 	t.Parallel()
-	mesh, voter, last := twoOfThree(t)
+	mesh, voter, last := startShrunkMesh(t)
 	makeLeader(mesh, last)
-	leaves(t, voter)
+	stopAndLeave(t, voter)
 
 	last.Stop()
 	last.Start()
@@ -61,9 +61,9 @@ func TestThreeControlNodesBecomeOneAndThreeAgain(t *testing.T) {
 	mesh.IssueKey("by-the-new-votes", nil)
 }
 
-func TestRecoverFromTheControlNodeThatDoesNotVote(t *testing.T) {
+func TestRecoverFromNonVotingControlNode(t *testing.T) {
 	t.Parallel()
-	mesh, voter, survivor := twoOfThree(t)
+	mesh, voter, survivor := startShrunkMesh(t)
 	bob := survivor.SignIn("bob@example.com")
 	mesh.Block(bob.Subject)
 	survivor.EventuallyRefuses(bob)

@@ -54,7 +54,7 @@ func (s *secrets) want(name string, secret, material []byte) {
 
 // stolenDir is a thief's copy of one node's data directory, together with the seal that the test uses to
 // find the secrets in it.
-type stolen struct {
+type stolenDir struct {
 	t      *testing.T
 	config node.Config // the original node's configuration
 	dir    string      // the thief's copy, without the key file
@@ -72,9 +72,9 @@ type stolen struct {
 
 // stealDataDir copies the data directory of a stopped node without its seal key file, as if that were kept
 // elsewhere, and collects the node's own secrets.
-func rob(t *testing.T, r *nodetest.Region) *stolen {
+func stealDataDir(t *testing.T, r *nodetest.Region) *stolenDir {
 	t.Helper()
-	s := &stolen{t: t, config: r.Config(), dir: filepath.Join(t.TempDir(), "stolen"),
+	s := &stolenDir{t: t, config: r.Config(), dir: filepath.Join(t.TempDir(), "stolen"),
 		secrets: secrets{t, map[string][]byte{}, map[string][]byte{}}}
 	var err error
 	if s.sealer, err = seal.Open(t.Context(), s.config.DataDir, nil); err != nil {
@@ -88,7 +88,7 @@ func rob(t *testing.T, r *nodetest.Region) *stolen {
 	}
 	s.want("the key of the seal", key, key)
 
-	if err := errFirst(os.Rename(keyFile, filepath.Join(t.TempDir(), "seal.key")),
+	if err := firstError(os.Rename(keyFile, filepath.Join(t.TempDir(), "seal.key")),
 		os.CopyFS(s.dir, os.DirFS(s.config.DataDir))); err != nil {
 		t.Fatal(err)
 	}
@@ -123,7 +123,7 @@ func rob(t *testing.T, r *nodetest.Region) *stolen {
 
 	for name := range s.loot {
 		if context, ok := s.rotateContext(name); ok {
-			s.wantSecretOnItsWay(s.open(name, context))
+			s.wantPendingRotationSecret(s.open(name, context))
 		}
 	}
 	return s
@@ -131,12 +131,12 @@ func rob(t *testing.T, r *nodetest.Region) *stolen {
 
 // rotateContext returns the encryption context of a file that holds the secret of a key rotation in
 // progress, and reports whether the file is of that kind.
-func (s *stolen) rotateContext(file string) (string, bool) {
+func (s *stolenDir) rotateContext(file string) (string, bool) {
 	predecessor, ok := strings.CutPrefix(strings.TrimSuffix(file, ".sealed"), "rotate/")
 	return "iapmesh/rotate/v1/" + s.public.NodeID + "/" + predecessor, ok
 }
 
-func (s *stolen) wantSecretOnItsWay(opened []byte) {
+func (s *stolenDir) wantPendingRotationSecret(opened []byte) {
 	s.t.Helper()
 	var e struct{ Secret string }
 	if err := json.Unmarshal(opened, &e); err != nil {
@@ -151,7 +151,7 @@ func (s *stolen) wantSecretOnItsWay(opened []byte) {
 	s.want("seed of a secret on its way", secret.PrivateKey().Seed(), secret.PrivateKey().Seed())
 }
 
-func errFirst(errs ...error) error {
+func firstError(errs ...error) error {
 	for _, err := range errs {
 		if err != nil {
 			return err
@@ -161,7 +161,7 @@ func errFirst(errs ...error) error {
 }
 
 // open decrypts a file with the node's real seal.
-func (s *stolen) open(name, context string) []byte {
+func (s *stolenDir) open(name, context string) []byte {
 	s.t.Helper()
 	opened, err := s.sealer.Open(s.loot[name], []byte(context))
 	if err != nil {
@@ -177,17 +177,17 @@ type noTransport struct{ raftstore.Transport }
 func (noTransport) Close() error { return nil }
 
 // raftIn opens the engine in a data directory.
-func (s *stolen) raftIn(dir string, sealer *seal.Sealer) (*raftstore.Store, error) {
+func (s *stolenDir) raftIn(dir string, sealer *seal.Sealer) (*raftstore.Store, error) {
 	return s.engineIn(filepath.Join(dir, "raft"), sealer)
 }
 
-func (s *stolen) engineIn(dir string, sealer *seal.Sealer) (*raftstore.Store, error) {
+func (s *stolenDir) engineIn(dir string, sealer *seal.Sealer) (*raftstore.Store, error) {
 	return raftstore.Open(raftstore.Config{Dir: dir, NodeID: s.public.NodeID, Seal: sealer,
 		Transport: noTransport{}})
 }
 
 // replicaIn opens the replica in a data directory.
-func (s *stolen) replicaIn(dir string, sealer *seal.Sealer) (*replica.Replica, error) {
+func (s *stolenDir) replicaIn(dir string, sealer *seal.Sealer) (*replica.Replica, error) {
 	return replica.Open(replica.Config{
 		Dir: filepath.Join(dir, "replica"), MeshID: s.public.MeshID, Seal: sealer,
 		Dial: func(context.Context) (iapmeshv1.MeshServiceClient, string, error) {
@@ -198,7 +198,7 @@ func (s *stolen) replicaIn(dir string, sealer *seal.Sealer) (*replica.Replica, e
 
 // wantState adds every secret in the replicated state to the search, after decrypting it with this node's
 // sealing key.
-func (s *stolen) wantState(reader store.Reader) {
+func (s *stolenDir) wantState(reader store.Reader) {
 	s.t.Helper()
 	ctx, cancel := context.WithCancel(s.t.Context())
 	source := state.NewSource(reader, slog.New(slog.DiscardHandler))
@@ -264,7 +264,7 @@ func keysIn(plain []byte) (out [][]byte) {
 }
 
 // checkSearchesFor checks that, for each name, the search includes a secret whose name begins with it.
-func (s *stolen) has(names ...string) {
+func (s *stolenDir) checkSearchesFor(names ...string) {
 	s.t.Helper()
 	for _, name := range names {
 		found := false
@@ -279,14 +279,14 @@ func (s *stolen) has(names ...string) {
 
 // checkNoSecretsReadable checks that no stolen file contains a secret, and that the search does find each
 // secret in its unsealed data.
-func (s *stolen) worthNothing() {
+func (s *stolenDir) checkNoSecretsReadable() {
 	s.t.Helper()
 	for name, secret := range s.wanted {
-		if holds(s.material[name], secret) == "" {
+		if findEncoded(s.material[name], secret) == "" {
 			s.t.Errorf("the search does not find the %s even in its unsealed data, so it proves nothing", name)
 		}
 		for file, data := range s.loot {
-			if how := holds(data, secret); how != "" {
+			if how := findEncoded(data, secret); how != "" {
 				s.t.Errorf("the stolen file %s contains the %s (encoding: %s)", file, name, how)
 			}
 		}
@@ -304,7 +304,7 @@ func (s *stolen) worthNothing() {
 
 // checkCannotUnseal checks that neither a node nor any single store can open the thief's copy, either
 // without a seal or with the thief's own seal.
-func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
+func (s *stolenDir) checkCannotUnseal(part func(dir string, sealer *seal.Sealer) error) {
 	s.t.Helper()
 	c := s.config
 	c.DataDir = s.dir
@@ -315,7 +315,7 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 	}
 
 	own := filepath.Join(s.t.TempDir(), "own")
-	thief := thiefIn(s.t, own)
+	thief := newThiefSeal(s.t, own)
 	if err := part(s.dir, thief); err == nil {
 		s.t.Error("the stolen state opened with the thief's seal, want an error")
 	}
@@ -354,7 +354,7 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 }
 
 // newThiefSeal creates a new seal in dir, which the thief controls.
-func thiefIn(t *testing.T, dir string) *seal.Sealer {
+func newThiefSeal(t *testing.T, dir string) *seal.Sealer {
 	t.Helper()
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		t.Fatal(err)
@@ -368,7 +368,7 @@ func thiefIn(t *testing.T, dir string) *seal.Sealer {
 
 // dialWithStolenCertificate connects to a control node with the stolen node's certificate and the given
 // private key. It returns nil if the control node accepts the connection.
-func (s *stolen) greet(address string, key ed25519.PrivateKey) error {
+func (s *stolenDir) dialWithStolenCertificate(address string, key ed25519.PrivateKey) error {
 	s.t.Helper()
 	cert := &tls.Certificate{Certificate: append([][]byte{s.public.Certificate}, s.public.Bundle...),
 		PrivateKey: key}
@@ -390,7 +390,7 @@ func (s *stolen) greet(address string, key ed25519.PrivateKey) error {
 	return err
 }
 
-func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
+func TestStolenDataDirectoryRevealsNoSecrets(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -408,7 +408,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		nodes := map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision",
 			Route: "echo"}) {
-			node, _, _ := cut(r.Id)
+			node, _, _ := splitRecordID(r.Id)
 			nodes[node] = true
 		}
 		return len(nodes) == 2
@@ -429,7 +429,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 
 	edge.Stop()
 	mesh.OutlastSilence()
-	proxy := rob(t, edge)
+	proxy := stealDataDir(t, edge)
 	r, err := proxy.replicaIn(proxy.config.DataDir, proxy.sealer)
 	if err != nil {
 		t.Fatal(err)
@@ -439,7 +439,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		t.Errorf("close the stolen replica: %v", err)
 	}
 
-	if err := proxy.greet(mesh.In("eu-west").API(), ed25519.NewKeyFromSeed(proxy.keys.Node)); err != nil {
+	if err := proxy.dialWithStolenCertificate(mesh.In("eu-west").API(), ed25519.NewKeyFromSeed(proxy.keys.Node)); err != nil {
 		t.Fatalf("connect with the stolen node's real key: got error %v, want success, or else the next check proves nothing",
 			err)
 	}
@@ -448,7 +448,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := proxy.greet(mesh.In("eu-west").API(), other); err == nil ||
+	if err := proxy.dialWithStolenCertificate(mesh.In("eu-west").API(), other); err == nil ||
 		!strings.Contains(err.Error(), "tls:") {
 		t.Errorf("connect with the stolen certificate and another key: got error %v, want a TLS error", err)
 	}
@@ -463,14 +463,14 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		return err == nil
 	})
 	away.Stop()
-	told := rob(t, away)
+	quarantined := stealDataDir(t, away)
 
 	// A control node that was recovered also keeps its Raft store from before the recovery.
 	mesh.In("eu-west").Stop()
 	if _, err := mesh.In("eu-west").Recover(); err != nil {
 		t.Fatal(err)
 	}
-	control := rob(t, mesh.In("eu-west"))
+	control := stealDataDir(t, mesh.In("eu-west"))
 	before, err := filepath.Glob(filepath.Join(control.config.DataDir, "raft.before-recovery-*"))
 	if err != nil || len(before) != 1 {
 		t.Fatalf("Raft directories from before the recovery = %v (error: %v), want exactly one", before, err)
@@ -489,10 +489,10 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 
 	common := []string{"node key", "first session key", "sealing key", "session key s-", "secret assert/edge/_/",
 		"secret gossip/ring", "secret proxies/handoff", "secret proxies/user-dev-client"}
-	proxy.has(append(common, "secret on its way", "seed of a secret on its way")...)
-	control.has(append(common, "secret control/ca-")...)
+	proxy.checkSearchesFor(append(common, "secret on its way", "seed of a secret on its way")...)
+	control.checkSearchesFor(append(common, "secret control/ca-")...)
 
-	for _, s := range []*stolen{proxy, control, told} {
+	for _, s := range []*stolenDir{proxy, control, quarantined} {
 		for name, secret := range others {
 			s.want(name, secret, secret)
 		}
@@ -501,28 +501,28 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 				s.want("the control node's "+name, secret, control.material[name])
 			}
 		}
-		s.worthNothing()
+		s.checkNoSecretsReadable()
 	}
 
-	proxy.doesNotOpen(func(dir string, sealer *seal.Sealer) error {
+	proxy.checkCannotUnseal(func(dir string, sealer *seal.Sealer) error {
 		_,
 			err := proxy.replicaIn(dir, sealer)
 		return err
 	})
-	control.doesNotOpen(func(dir string, sealer *seal.Sealer) error {
+	control.checkCannotUnseal(func(dir string, sealer *seal.Sealer) error {
 		_,
 			err := control.raftIn(dir, sealer)
 		return err
 	})
 	if _, err := control.engineIn(filepath.Join(control.dir, filepath.Base(before[0])),
-		thiefIn(t, filepath.Join(t.TempDir(), "own"))); err == nil {
+		newThiefSeal(t, filepath.Join(t.TempDir(), "own"))); err == nil {
 		t.Error("the Raft store from before the recovery opened with the thief's seal, want an error")
 	}
 
 	for _, want := range []struct {
-		of   *stolen
+		of   *stolenDir
 		file string
-	}{{proxy, "rotate/*.sealed"}, {told, "membership.json"}, {control,
+	}{{proxy, "rotate/*.sealed"}, {quarantined, "membership.json"}, {control,
 		"raft.before-recovery-*/wal/*.wal"}, {control, "raft/wal/*.wal"}} {
 		if !slices.ContainsFunc(slices.Collect(maps.Keys(want.of.loot)),
 			func(name string) bool { ok, err := path.Match(want.file, name); return ok && err == nil }) {
@@ -532,7 +532,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 
 	// The data that SECURITY.md lists as unencrypted must be readable: the audit log of decisions, and the
 	// node's identity.
-	for _, s := range []*stolen{proxy, control} {
+	for _, s := range []*stolenDir{proxy, control} {
 		if !bytes.Contains(s.loot.of(auditLog), []byte(ana.Subject)) {
 			t.Error("the stolen audit log does not contain the user's subject, although SECURITY.md says that it does, so the search proves nothing")
 		}

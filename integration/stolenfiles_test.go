@@ -16,20 +16,20 @@ import (
 )
 
 // fileExposure classifies what a file in a data directory reveals to someone who does not have the seal.
-type content int
+type fileExposure int
 
 const (
-	sealed   content = iota // nothing can be read
-	public                  // information that any peer is also given
-	auditLog                // the decisions of this node, or of the nodes that ship their records to it
-	empty                   // a lock file
+	sealed   fileExposure = iota // nothing can be read
+	public                       // information that any peer is also given
+	auditLog                     // the decisions of this node, or of the nodes that ship their records to it
+	empty                        // a lock file
 )
 
 // dataDirectory lists every file that a data directory may contain, with what it reveals. SECURITY.md
 // describes the same in prose. Add each new kind of file here, after considering what it gives away. The
 // Raft directory that `recover` sets aside has the same files as the current one.
-func dataDirectory() map[string]content {
-	out := map[string]content{
+func dataDirectory() map[string]fileExposure {
+	out := map[string]fileExposure{
 		"seal.json":                  public, // the key providers' URLs, and data that only they can decrypt
 		"node.json":                  public,
 		"clock.json":                 public, // the time when the node last ran
@@ -119,7 +119,7 @@ func stealFiles(t *testing.T, dir string) stolenFiles {
 	return out
 }
 
-func kindOf(table map[string]content, name string) (content, bool) {
+func kindOf(table map[string]fileExposure, name string) (fileExposure, bool) {
 	for pattern, kind := range table {
 		if ok, err := path.Match(pattern, name); ok && err == nil {
 			return kind, true
@@ -129,7 +129,7 @@ func kindOf(table map[string]content, name string) (content, bool) {
 }
 
 // of returns the concatenated contents of all files of one kind.
-func (l stolenFiles) of(kind content) []byte {
+func (l stolenFiles) of(kind fileExposure) []byte {
 	var all []byte
 	for name, data := range l {
 		if k, _ := kindOf(dataDirectory(), name); k == kind {
@@ -142,7 +142,7 @@ func (l stolenFiles) of(kind content) []byte {
 // findEncoded returns the encoding in which data contains a secret, or "" if it does not. It tries base64
 // at each of the three possible alignments, so that it finds the secret inside a larger structure, such as
 // PEM, JSON, or DER within either, and across line breaks.
-func holds(data, secret []byte) string {
+func findEncoded(data, secret []byte) string {
 	if bytes.Contains(data, secret) {
 		return "raw"
 	}
@@ -167,7 +167,7 @@ func holds(data, secret []byte) string {
 	return ""
 }
 
-func TestASecretIsFoundInEachEncoding(t *testing.T) {
+func TestSecretSearchFindsEveryEncoding(t *testing.T) {
 	t.Parallel()
 	secret := []byte("\xfb\xff\x3f0123456789abcdef0123456789\xfb\xff\x3e")
 	for before := range 4 {
@@ -181,12 +181,12 @@ func TestASecretIsFoundInEachEncoding(t *testing.T) {
 			"PEM in JSON": strings.ReplaceAll(
 				string(pem.EncodeToMemory(&pem.Block{Type: "X", Bytes: bytes.Repeat(inside, 4)})), "\n", `\n`),
 		} {
-			if holds([]byte("..."+text+"..."), secret) == "" {
+			if findEncoded([]byte("..."+text+"..."), secret) == "" {
 				t.Errorf("the search does not find the secret encoded as %s at offset %d", name, before)
 			}
 			other := bytes.Clone(secret)
 			other[len(other)/2] ^= 1
-			if holds([]byte("..."+text+"..."), other) != "" {
+			if findEncoded([]byte("..."+text+"..."), other) != "" {
 				t.Errorf("encoding %s at offset %d: the search finds a different secret, which is not in the data", name, before)
 			}
 		}

@@ -46,7 +46,7 @@ func servedCertificate(t *testing.T, address, host string) string {
 	return conn.(*tls.Conn).ConnectionState().PeerCertificates[0].Subject.CommonName
 }
 
-func TestProxyWithOnlyStoredCertificates(t *testing.T) {
+func TestProxyServesAndRenewsStoredCertificate(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	home, edge := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")

@@ -33,11 +33,11 @@ func membersYAML(application string) string {
 
 // requestAndApprove has Ana request the group root and Bob approve the request. It returns the request's
 // ID.
-func approved(ana, bob asker, duration string) string {
+func requestAndApprove(ana, bob portalUser, duration string) string {
 	ana.t.Helper()
 	form := ana.at.URL(nodetest.SignInHost, "/.iapmesh/access/root")
-	request := ana.posts(form, "reason=full+disk&duration="+duration).is(http.StatusOK).Request.URL
-	bob.posts(request.String(), "answer=approve").is(http.StatusOK)
+	request := ana.posts(form, "reason=full+disk&duration="+duration).expect(http.StatusOK).Request.URL
+	bob.posts(request.String(), "answer=approve").expect(http.StatusOK)
 	return path.Base(request.Path)
 }
 
@@ -47,31 +47,31 @@ func awaitAdmin(mesh *nodetest.Mesh, s *nodetest.Session, at *nodetest.Region, s
 	})
 }
 
-func TestAMembershipEndsOnTimeInARegionThatIsCutOff(t *testing.T) {
+func TestTemporaryMembershipExpiresOnTimeInCutOffRegion(t *testing.T) {
 	t.Parallel()
 	application := httptest.NewServer(app.NewEcho(app.Config{}))
 	t.Cleanup(application.Close)
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
 	mesh.Apply(membersYAML(application.URL))
-	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com")
-	there := edge.SignIn("ana@example.com")
-	awaitAdmin(mesh, there, edge, http.StatusForbidden)
+	ana, bob := newPortalUser(t, mesh, "ana@example.com"), newPortalUser(t, mesh, "bob@example.com")
+	edgeSession := edge.SignIn("ana@example.com")
+	awaitAdmin(mesh, edgeSession, edge, http.StatusForbidden)
 
 	// An owner ends the first membership in the console.
-	id := approved(ana, bob, "1h")
-	awaitAdmin(mesh, there, edge, http.StatusOK)
-	stream, sessions := edge.Stream(there), ana.at.Console("/sessions")
-	ana.atConsole("ana@example.com")
-	ana.opens(ana.at.Console("/access/requests")).is(http.StatusOK, "temporary/root", "full disk", "approved by bob@example.com", id)
-	ana.opens(ana.at.Console("/access/user?q=ana@example.com")).is(http.StatusOK, "temporary/root")
-	ana.posts(sessions, "do=end-membership&value="+id, "Origin", ana.at.Console("")).is(http.StatusOK)
+	id := requestAndApprove(ana, bob, "1h")
+	awaitAdmin(mesh, edgeSession, edge, http.StatusOK)
+	stream, sessions := edge.Stream(edgeSession), ana.at.Console("/sessions")
+	ana.signInToConsole("ana@example.com")
+	ana.opens(ana.at.Console("/access/requests")).expect(http.StatusOK, "temporary/root", "full disk", "approved by bob@example.com", id)
+	ana.opens(ana.at.Console("/access/user?q=ana@example.com")).expect(http.StatusOK, "temporary/root")
+	ana.posts(sessions, "do=end-membership&value="+id, "Origin", ana.at.Console("")).expect(http.StatusOK)
 	<-stream
-	awaitAdmin(mesh, there, edge, http.StatusForbidden)
+	awaitAdmin(mesh, edgeSession, edge, http.StatusForbidden)
 
-	id = approved(ana, bob, "5m")
-	awaitAdmin(mesh, there, edge, http.StatusOK)
-	stream = edge.Stream(there)
+	id = requestAndApprove(ana, bob, "5m")
+	awaitAdmin(mesh, edgeSession, edge, http.StatusOK)
+	stream = edge.Stream(edgeSession)
 
 	mesh.Eventually("an audit record of a decision names the access request", func() bool {
 		return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{Route: "events"}), func(r *iapmeshv1.QueryResponse) bool {
@@ -84,18 +84,18 @@ func TestAMembershipEndsOnTimeInARegionThatIsCutOff(t *testing.T) {
 	mesh.Drift(5 * time.Minute)
 	edge.Sweep()
 	<-stream
-	awaitAdmin(mesh, there, edge, http.StatusForbidden)
+	awaitAdmin(mesh, edgeSession, edge, http.StatusForbidden)
 }
 
 // The commit that withdraws a membership is lost. No other node has seen it and no revocation is lost with
 // it, so only the audit log knows of the withdrawal.
-func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
+func TestLostWithdrawalDoesNotRestoreMembership(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	archive, away := mesh.In("eu-west"), mesh.In("ap-south")
 	mesh.Apply(membersYAML("http://127.0.0.1:1"))
 	ana := archive.SignIn("ana@example.com")
-	id := approved(newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com"), "1h")
+	id := requestAndApprove(newPortalUser(t, mesh, "ana@example.com"), newPortalUser(t, mesh, "bob@example.com"), "1h")
 	awaitAdmin(mesh, ana, away, http.StatusOK)
 
 	key := mesh.IssueKey("spare", nil)
@@ -114,7 +114,7 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 		return err
 	}
 
-	forget(t, mesh.In("us-east"), archive, away, func() {
+	loseCommits(t, mesh.In("us-east"), archive, away, func() {
 		mesh.Eventually("there is a leader again", func() bool {
 			_ = mesh.Try(suspend) // the call may be committed even if it returns an error
 			return mesh.Try(resume) == nil

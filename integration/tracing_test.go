@@ -26,7 +26,7 @@ import (
 
 // startTracedApp starts an application that uses OpenTelemetry's standard HTTP handler and defaults. It
 // responds with the trace context that it received.
-func instrumented(t *testing.T, collector string) (url string) {
+func startTracedApp(t *testing.T, collector string) (url string) {
 	t.Helper()
 	exporter, err := otlptracehttp.New(t.Context(), otlptracehttp.WithEndpointURL(collector))
 	if err != nil {
@@ -42,7 +42,7 @@ func instrumented(t *testing.T, collector string) (url string) {
 }
 
 // anonymousGet sends a request without a session, and returns the response body.
-func strangerGets(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, h http.Header) string {
+func anonymousGet(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, h http.Header) string {
 	t.Helper()
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(mesh.CertPEM())
@@ -72,7 +72,7 @@ func strangerGets(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, h http
 	return string(body)
 }
 
-func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
+func TestTraceSpansProxiesAndApplication(t *testing.T) {
 	t.Parallel()
 	var collector otlp.Collector
 	server := httptest.NewServer(&collector)
@@ -82,7 +82,7 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 	near := mesh.AddNodeWith("ap-south", nodetest.NodeOptions{Tracing: tracing.Config{OTLP: to, SampleRatio: 1}})
 	far := mesh.AddNodeWith("us-east", nodetest.NodeOptions{Tracing: tracing.Config{OTLP: to}})
 
-	app := instrumented(t, to)
+	app := startTracedApp(t, to)
 	route := func(name, region, allow string) string {
 		return "---\nkind: Route\nname: " + name + "\nhosts: [" + nodetest.FinanceHost + "]\npath: /" + name +
 			"\nupstreams: [{url: " + app + ", region: " + region + "}]\nidentity_providers: [dev]\nallow: [{" +
@@ -138,10 +138,10 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 
 	// A node with tracing off forwards an anonymous client's trace headers. The next node must not trust them
 	// as if they came from that node.
-	const theirs = "4bf92f3577b34da6a3ce929d0e0e4736"
-	hostile := http.Header{"Traceparent": {"00-" + theirs + "-00f067aa0ba902b7-01"}, "Tracestate": {"a=1"},
+	const clientTraceID = "4bf92f3577b34da6a3ce929d0e0e4736"
+	hostile := http.Header{"Traceparent": {"00-" + clientTraceID + "-00f067aa0ba902b7-01"}, "Tracestate": {"a=1"},
 		"X-Iapmesh-Relay": {"x", "traces"}}
-	if got := strangerGets(t, mesh, mesh.In("eu-west"), hostile); strings.Contains(got, theirs) ||
+	if got := anonymousGet(t, mesh, mesh.In("eu-west"), hostile); strings.Contains(got, clientTraceID) ||
 		!regexp.MustCompile(`^00-.{49}-0[02]$`).MatchString(got) {
 		t.Errorf("trace context at the application = %q, want a new trace that is not sampled", got)
 	}

@@ -23,7 +23,7 @@ import (
 
 // A region's aggregator loses its disk. The aggregator of another region has copied its records, and takes
 // over receiving the records of its proxy. The first aggregator then gets all of them back.
-func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
+func TestAuditRecordsSurviveLossOfAggregatorDisk(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("aggregators", func(r *iapmeshv1.IssueKeyRequest) {
@@ -45,7 +45,7 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 					allowed, copies = append(allowed, record.RequestID), r.CopiedMatches
 				}
 			}
-			return readBack(ana.Answers(proxy), allowed)
+			return auditMatchesRequests(ana.Answers(proxy), allowed)
 		})
 		return copies
 	}
@@ -90,7 +90,7 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 
 // A proxy's virtual machine is cloned. Only the original serves, the clone takes over when the original
 // stops, and each decision of both is recorded exactly once.
-func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
+func TestOnlyOneOfTwoClonedProxiesServes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	first := mesh.AddNode("px", "proxy")
@@ -133,13 +133,13 @@ func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 				allowed = append(allowed, record.RequestID)
 			}
 		}
-		return readBack(slices.Concat(ana.Answers(first), ana.Answers(second)), allowed)
+		return auditMatchesRequests(slices.Concat(ana.Answers(first), ana.Answers(second)), allowed)
 	})
 }
 
 // The leader's machine is cloned. The clone must not vote under the original's identity, and stays out of
 // Raft while the original is running.
-func TestACopyOfAControlNodeDoesNotVote(t *testing.T) {
+func TestClonedControlNodeDoesNotVote(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t) // a control node changes its address; see nodetest.RaceDetector
 
@@ -176,7 +176,7 @@ func TestACopyOfAControlNodeDoesNotVote(t *testing.T) {
 	first.Serves(ana, http.StatusOK)
 }
 
-func TestAnAggregatorExportsWhatItStores(t *testing.T) {
+func TestAggregatorExportsStoredRecordsToFile(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
@@ -209,6 +209,6 @@ func TestAnAggregatorExportsWhatItStores(t *testing.T) {
 				allowed = append(allowed, e.Record.RequestID)
 			}
 		}
-		return signedIn && readBack(ana.Answers(eu), allowed)
+		return signedIn && auditMatchesRequests(ana.Answers(eu), allowed)
 	})
 }

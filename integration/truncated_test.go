@@ -16,7 +16,7 @@ import (
 // A full disk or a power cut can truncate any file. The node must then either start and still refuse the
 // revoked user, or fail with an error that names the file. The mesh has one control node, so no other node
 // can supply the revocation.
-func TestATruncatedFileIsRebuiltOrNamed(t *testing.T) {
+func TestTruncatedFileIsRebuiltOrNamedInError(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()

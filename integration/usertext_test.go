@@ -14,7 +14,7 @@ import (
 
 // Older releases stored a secret exactly as its file had it. Such secrets must work even with a byte order
 // mark, UTF-16 or CRLF.
-func TestStoredSecretsFromWindows(t *testing.T) {
+func TestSecretsWithWindowsEncodingStillWork(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	store := func(name, value string) {

@@ -40,7 +40,7 @@ func awaitWarnings(t *testing.T, mesh *nodetest.Mesh, want ...string) {
 	})
 }
 
-func TestADeadRegionIsAWarningAndAMetric(t *testing.T) {
+func TestDeadRegionCausesWarningsAndMetrics(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	awaitWarnings(t, mesh)
@@ -60,7 +60,7 @@ func TestADeadRegionIsAWarningAndAMetric(t *testing.T) {
 	awaitWarnings(t, mesh)
 }
 
-func TestWarningsAboutTheCertificatesOfHosts(t *testing.T) {
+func TestMissingOrExpiringHostCertificateCausesWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	other := strings.Replace(mesh.Configuration(), nodetest.FinanceHost, "other.localhost", 1)
@@ -89,7 +89,7 @@ func TestWarningsAboutTheCertificatesOfHosts(t *testing.T) {
 	awaitWarnings(t, mesh, "certificate_expires "+files.CertFile+") expires at ")
 }
 
-func TestSignInsWithAWrongSecretAreAWarning(t *testing.T) {
+func TestWrongClientSecretCausesSignInWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	setSecret := func(value string) {

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestOnlyAPrivateKeyAllowsAnAbsence(t *testing.T) {
+func TestOnlyPrivateKeysAllowLongAbsence(t *testing.T) {
 	t.Parallel()
 	public, _, err := ed25519.GenerateKey(nil)
 	if err != nil {
@@ -40,11 +40,11 @@ func TestOnlyAPrivateKeyAllowsAnAbsence(t *testing.T) {
 	}
 }
 
-func TestControlNodesTrustedByStaleView(t *testing.T) {
+func TestStaleViewVerifiesControlNodesThroughCASuccession(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	as.rotate()
-	then := maps.Clone(as.known) // in the stale view, the first CA is retired and the second is active
+	staleAuthorities := maps.Clone(as.known) // in the stale view, the first CA is retired and the second is active
 	as.rotate()
 	as.rotate()
 	as.take(keyring.PruneAuthority(as.known, as.order[1]))
@@ -53,13 +53,13 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 
 	retired, seen, last := as.order[0], as.order[1], as.order[4]
 	succession, leaf := as.known[last].Succession, as.leaf(last)
-	if _, known := then[last]; known || len(succession) != 4*96 {
+	if _, known := staleAuthorities[last]; known || len(succession) != 4*96 {
 		t.Fatalf("succession length = %d bytes, want 4 steps of 96 bytes, for a CA that the stale view lacks",
 			len(succession))
 	}
 
 	// An attacker who has only the retired CA's key forks the succession from that CA.
-	first := *then[retired]
+	first := *staleAuthorities[retired]
 	first.State = keyring.AuthorityActive
 	fork := &authorities{t, map[string]*keyring.Authority{retired: &first},
 		keyring.AuthorityKeys{retired: as.keys[retired]}, nil, now}
@@ -73,7 +73,7 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 		return &keyring.Node{ID: id, Roles: []keyring.Role{keyring.RoleControl}, State: state, StateSince: since,
 			PublicKey: leaf.PublicKey.(ed25519.PublicKey)}
 	}
-	made := then[seen].CreatedAt
+	seenCreatedAt := staleAuthorities[seen].CreatedAt
 
 	for name, tc := range map[string]struct {
 		leaf       *x509.Certificate
@@ -83,7 +83,7 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 		want       bool
 	}{
 		"after three rotations":        {leaf: leaf, succession: succession, want: true},
-		"without a rotation":           {leaf: ca{*then[seen], as.keys[seen]}.node(t, "n-1", true), succession: then[seen].Succession, want: true},
+		"without a rotation":           {leaf: ca{*staleAuthorities[seen], as.keys[seen]}.node(t, "n-1", true), succession: staleAuthorities[seen].Succession, want: true},
 		"without the succession":       {leaf: leaf},
 		"a damaged step":               {leaf: leaf, succession: damaged},
 		"half a step":                  {leaf: leaf, succession: succession[1:]},
@@ -95,12 +95,12 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 		"a proxy":                      {leaf: ca{*as.known[last], as.keys[last]}.node(t, "n-1", false), succession: succession},
 		"an expired certificate":       {leaf: leaf, succession: succession, later: 2 * keyring.NodeCertLife},
 		"a node that has left":         {leaf: leaf, succession: succession, node: control("n-1", keyring.NodeLeft, now)},
-		"a revoked node had the CA":    {leaf: leaf, succession: succession, node: control("n-2", keyring.NodeRevoked, made)},
-		"a quarantined node had it":    {leaf: leaf, succession: succession, node: control("n-2", keyring.NodeQuarantined, made)},
+		"a revoked node had the CA":    {leaf: leaf, succession: succession, node: control("n-2", keyring.NodeRevoked, seenCreatedAt)},
+		"a quarantined node had it":    {leaf: leaf, succession: succession, node: control("n-2", keyring.NodeQuarantined, seenCreatedAt)},
 		"it was revoked before":        {leaf: leaf, succession: succession, node: control("n-2", keyring.NodeRevoked, now), want: true},
-		"another one has left orderly": {leaf: leaf, succession: succession, node: control("n-2", keyring.NodeLeft, made), want: true},
+		"another one has left orderly": {leaf: leaf, succession: succession, node: control("n-2", keyring.NodeLeft, seenCreatedAt), want: true},
 	} {
-		contents := keyring.Contents{Mesh: keyring.Mesh{TrustDomain: domain}, Authorities: then}
+		contents := keyring.Contents{Mesh: keyring.Mesh{TrustDomain: domain}, Authorities: staleAuthorities}
 		if tc.node != nil {
 			contents.Nodes = map[string]*keyring.Node{tc.node.ID: tc.node}
 		}
@@ -112,7 +112,7 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 	}
 }
 
-func TestASuccessionKeepsItsNewestSteps(t *testing.T) {
+func TestSuccessionKeepsOnlyNewestSteps(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	view := keyring.NewSnapshot(revision.Revision{},

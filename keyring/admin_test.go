@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestAdminCredential(t *testing.T) {
+func TestAdminCredentialExpiresRenewsAndIsRevoked(t *testing.T) {
 	t.Parallel()
 	a, err := keyring.NewAdmin("ana", keyring.Owner, public("ana"), now)
 	if err != nil {
@@ -49,7 +49,7 @@ func TestAdminCredential(t *testing.T) {
 	}
 }
 
-func TestNewAdminRefuses(t *testing.T) {
+func TestNewAdminRejectsInvalidNameOrKey(t *testing.T) {
 	t.Parallel()
 	if _, err := keyring.NewAdmin("ana@example.com", keyring.Owner, public("ana"), now); !fault.Is(err, fault.Invalid) {
 		t.Errorf("NewAdmin with a name that is not valid in a SPIFFE ID: got error %v, want Invalid", err)
@@ -59,7 +59,7 @@ func TestNewAdminRefuses(t *testing.T) {
 	}
 }
 
-func TestOnlyAnOwnerMayRestore(t *testing.T) {
+func TestOnlyOwnersMayRestore(t *testing.T) {
 	t.Parallel()
 	for _, role := range keyring.AdminRoles() {
 		a, err := keyring.NewAdmin("ana", role, public("ana"), now)

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func facts(change func(f *keyring.JoinFacts)) keyring.JoinFacts {
+func joinFacts(change func(f *keyring.JoinFacts)) keyring.JoinFacts {
 	f := keyring.JoinFacts{
 		Now: now, Node: "n-1", Name: "edge-1", Roles: []keyring.Role{keyring.RoleProxy}, Region: "eu-west",
 		SourceIP: netip.MustParseAddr("10.1.2.3"),
@@ -24,11 +24,11 @@ func facts(change func(f *keyring.JoinFacts)) keyring.JoinFacts {
 	return f
 }
 
-func TestAJoinConsumesAUse(t *testing.T) {
+func TestAdmitJoinConsumesOneUse(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) { r.MaxUses = ptr(uint32(2)) })
 
-	once, err := keyring.AdmitJoin(k, facts(nil))
+	once, err := keyring.AdmitJoin(k, joinFacts(nil))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -37,7 +37,7 @@ func TestAJoinConsumesAUse(t *testing.T) {
 		t.Errorf("key after one of two uses = %+v, want active, with one use recorded for n-1", once)
 	}
 
-	twice, err := keyring.AdmitJoin(once, facts(nil))
+	twice, err := keyring.AdmitJoin(once, joinFacts(nil))
 	if err != nil || twice.Uses != 2 || twice.State != keyring.KeyExhausted {
 		t.Errorf("key after two of two uses = %+v (error: %v), want exhausted with 2 uses", twice, err)
 	}
@@ -47,7 +47,7 @@ func TestAJoinConsumesAUse(t *testing.T) {
 	}
 }
 
-func TestAdmitJoinNamesTheRuleThatRefuses(t *testing.T) {
+func TestAdmitJoinErrorNamesViolatedRule(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		key      func(r *keyring.KeyRequest)
@@ -126,7 +126,7 @@ func TestAdmitJoinNamesTheRuleThatRefuses(t *testing.T) {
 				tc.state(&k)
 			}
 
-			after, err := keyring.AdmitJoin(k, facts(tc.join))
+			after, err := keyring.AdmitJoin(k, joinFacts(tc.join))
 			if tc.wantText == "" {
 				if err != nil || after.Uses != k.Uses+1 {
 					t.Errorf("AdmitJoin: got error %v, want the join admitted and counted as a use", err)
@@ -156,23 +156,23 @@ func from(ip string) func(f *keyring.JoinFacts) {
 
 func TestExhaustedErrorNamesNodeAndTime(t *testing.T) {
 	t.Parallel()
-	k, err := keyring.AdmitJoin(issued(t, nil), facts(nil))
+	k, err := keyring.AdmitJoin(issued(t, nil), joinFacts(nil))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	_, err = keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now = now.Add(time.Hour) }))
+	_, err = keyring.AdmitJoin(k, joinFacts(func(f *keyring.JoinFacts) { f.Now = now.Add(time.Hour) }))
 	wantRefusal(t, err, fault.Exhausted, "all its uses are taken: 1 of 1, the last one by n-1 (edge-1) at 2026-11-23T12:00:00Z")
 }
 
-func TestAnUnlimitedKeyRemembersItsLastUses(t *testing.T) {
+func TestUnlimitedKeyKeepsOnlyRecentUses(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) { r.MaxUses = ptr(uint32(0)) })
 
 	for i := range 100 {
 		var err error
 		if k, err = keyring.AdmitJoin(k,
-			facts(func(f *keyring.JoinFacts) { f.Node = fmt.Sprint("n-", i) })); err != nil {
+			joinFacts(func(f *keyring.JoinFacts) { f.Node = fmt.Sprint("n-", i) })); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -186,7 +186,7 @@ func TestAnUnlimitedKeyRemembersItsLastUses(t *testing.T) {
 
 func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
 	t.Parallel()
-	used, err := keyring.AdmitJoin(issued(t, nil), facts(nil))
+	used, err := keyring.AdmitJoin(issued(t, nil), joinFacts(nil))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -10,21 +10,21 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func awaiting(t testing.TB) keyring.Key {
+func keyAwaitingApproval(t testing.TB) keyring.Key {
 	t.Helper()
 	return issued(t, func(r *keyring.KeyRequest) { r.NeedsApproval = true })
 }
 
-func TestAKeyThatAwaitsApprovalAdmitsNobody(t *testing.T) {
+func TestKeyAdmitsJoinsOnlyAfterApproval(t *testing.T) {
 	t.Parallel()
-	k := awaiting(t)
-	_, err := keyring.AdmitJoin(k, facts(nil))
+	k := keyAwaitingApproval(t)
+	_, err := keyring.AdmitJoin(k, joinFacts(nil))
 	wantRefusal(t, err, fault.Denied, "it awaits the approval of another administrator than ana")
 	_, err = keyring.ActivateKey(k, now)
 	wantRefusal(t, err, fault.Denied, "it awaits the approval of another administrator than ana")
 
 	pending := issued(t, func(r *keyring.KeyRequest) { r.Pending = true })
-	_, err = keyring.AdmitJoin(pending, facts(nil))
+	_, err = keyring.AdmitJoin(pending, joinFacts(nil))
 	wantRefusal(t, err, fault.Denied, "an operator has yet to activate it")
 
 	approved, predecessor, err := keyring.ApproveKey(k,
@@ -37,13 +37,13 @@ func TestAKeyThatAwaitsApprovalAdmitsNobody(t *testing.T) {
 	if diff := cmp.Diff(want, approved); diff != "" {
 		t.Errorf("approved key (-want +got):\n%s", diff)
 	}
-	if _, err := keyring.AdmitJoin(approved, facts(nil)); err != nil {
+	if _, err := keyring.AdmitJoin(approved, joinFacts(nil)); err != nil {
 		t.Errorf("AdmitJoin with the approved key: got error %v, want success", err)
 	}
 }
 
 // The predecessor is unchanged until the successor is approved. Its grace period starts at the approval.
-func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
+func TestSuccessorReplacesPredecessorOnApproval(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		grace time.Duration
@@ -65,7 +65,7 @@ func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
 			t.Errorf("%s: successor = %+v, want it awaiting approval and linked to its predecessor", name, next)
 		}
 
-		used, err := keyring.AdmitJoin(same, facts(nil)) // the predecessor still admits joins meanwhile
+		used, err := keyring.AdmitJoin(same, joinFacts(nil)) // the predecessor still admits joins meanwhile
 		if err != nil {
 			t.Fatal(err)
 		}

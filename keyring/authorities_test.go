@@ -176,7 +176,7 @@ func TestInvalidAuthorityTransitionsAreRefused(t *testing.T) {
 
 // A leaf from any authority must verify against a pin of any root, at each step of as many rotations as a
 // mesh keeps authorities for.
-func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
+func TestEveryPinVerifiesEveryLeafDuringRotations(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -203,12 +203,12 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 					t.Errorf("%s: VerifyPinned = %v, %v; want node n-1", what, id, err)
 				}
 				// Also verify as a profile does, with a single root in the pool.
-				roots, between := x509.NewCertPool(), x509.NewCertPool()
+				roots, intermediates := x509.NewCertPool(), x509.NewCertPool()
 				roots.AddCert(as.known[pinned].Certificate)
 				for _, c := range chain[1:] {
-					between.AddCert(c)
+					intermediates.AddCert(c)
 				}
-				if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, Intermediates: between,
+				if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, Intermediates: intermediates,
 					CurrentTime: as.at}); err != nil {
 					t.Errorf("%s: Verify with a single root: got error %v, want success", what, err)
 				}
@@ -315,7 +315,7 @@ func TestReadyToActivate(t *testing.T) {
 	}
 }
 
-func TestHoldsOnRetiredAuthority(t *testing.T) {
+func TestHoldsListsWhatStillNeedsRetiredAuthority(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	as.rotate()

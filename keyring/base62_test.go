@@ -23,7 +23,7 @@ func encode62(n *big.Int, width int) string {
 }
 
 // encodedKeyBody returns the encoded body of the test vector's key, with the given version and flags.
-func body(version, flags byte) string {
+func encodedKeyBody(version, flags byte) string {
 	raw := append([]byte{version, flags}, make([]byte, 64)...)
 	for i := range 32 {
 		raw[2+i] = byte(i)
@@ -32,6 +32,6 @@ func body(version, flags byte) string {
 }
 
 // withChecksum appends the correct checksum.
-func resum(signed string) string {
+func withChecksum(signed string) string {
 	return signed + encode62(new(big.Int).SetUint64(uint64(crc32.ChecksumIEEE([]byte(signed)))), 6)
 }

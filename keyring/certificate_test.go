@@ -78,7 +78,7 @@ func (c ca) admin(t testing.TB, name string) *x509.Certificate {
 	return cert
 }
 
-func TestAnAuthorityIsASelfSignedRootForTenYears(t *testing.T) {
+func TestNewAuthorityCreatesTenYearSelfSignedRoot(t *testing.T) {
 	t.Parallel()
 	c := newCA(t)
 	cert := c.Certificate
@@ -103,7 +103,7 @@ func TestAnAuthorityIsASelfSignedRootForTenYears(t *testing.T) {
 	}
 }
 
-func TestNodeCertificate(t *testing.T) {
+func TestNodeCertificateHasSPIFFEIDAndBothKeyUsages(t *testing.T) {
 	t.Parallel()
 	c := newCA(t)
 	for control, uri := range map[bool]string{
@@ -171,7 +171,7 @@ func TestFieldsRequestedInCSRAreIgnored(t *testing.T) {
 	}
 }
 
-func TestOnlyControlNodesGetTheSharedName(t *testing.T) {
+func TestOnlyControlNodesGetSharedDNSName(t *testing.T) {
 	t.Parallel()
 	const shared = "control.iapmesh.internal"
 	c := newCA(t)
@@ -211,7 +211,7 @@ func TestNoCertificateOutlivesItsRoot(t *testing.T) {
 	}
 }
 
-func TestIssueRefuses(t *testing.T) {
+func TestIssueNodeRejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	c, other := newCA(t), newCA(t)
 	good := keyring.NodeTemplate{TrustDomain: domain, Region: "eu-west", NodeID: "n-1", Now: now}
@@ -252,7 +252,7 @@ func TestIssueRefuses(t *testing.T) {
 	}
 }
 
-func TestParseCSRRefuses(t *testing.T) {
+func TestParseCSRRejectsInvalidRequests(t *testing.T) {
 	t.Parallel()
 	ec, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestANodeIsEnrolledUnderItsKey(t *testing.T) {
+func TestEnrolledNodeIsBoundToProvisioningKey(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) { r.RouteSelector = "team=billing" })
 	n := enrolled(t, k, "edge-1")

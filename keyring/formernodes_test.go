@@ -12,7 +12,7 @@ import (
 func TestNodesDueToMoveToFormer(t *testing.T) {
 	t.Parallel()
 	type contents = keyring.Contents
-	left := func(id string, ago time.Duration) *keyring.Node {
+	departedProxy := func(id string, ago time.Duration) *keyring.Node {
 		return &keyring.Node{ID: id, Region: "eu", Roles: []keyring.Role{keyring.RoleProxy}, State: keyring.NodeLeft,
 			StateSince: now.Add(-ago)}
 	}
@@ -23,7 +23,7 @@ func TestNodesDueToMoveToFormer(t *testing.T) {
 	}{
 		"a proxy that left a day ago": {func(*keyring.Node, *contents) {}, []string{"n"}},
 		"all but the last of a region": {func(_ *keyring.Node, c *contents) {
-			c.Nodes["other"], c.Nodes["older"] = left("other", 25*time.Hour), left("older", 26*time.Hour)
+			c.Nodes["other"], c.Nodes["older"] = departedProxy("other", 25*time.Hour), departedProxy("older", 26*time.Hour)
 		}, []string{"older", "other"}},
 		"its sign-ins may last":      {change: func(n *keyring.Node, _ *contents) { n.StateSince = now.Add(-keyring.MaxSession) }},
 		"its certificate is valid":   {change: func(n *keyring.Node, _ *contents) { n.CertExpiresAt = now }},
@@ -45,7 +45,7 @@ func TestNodesDueToMoveToFormer(t *testing.T) {
 				"s": {KID: "s", Kind: keyring.SigningSession, Node: "n", State: keyring.SigningVerifyOnly}}
 		}},
 	} {
-		n, other := left("n", keyring.FormerAfter), left("other", 0)
+		n, other := departedProxy("n", keyring.FormerAfter), departedProxy("other", 0)
 		other.State = keyring.NodeActive
 		all := contents{Nodes: map[string]*keyring.Node{"other": other}}
 		c.change(n, &all)

@@ -42,11 +42,11 @@ func TestGossipRingRotationSteps(t *testing.T) {
 	}
 
 	for name, tc := range map[string]struct {
-		step  func(keyring.GossipRing, [][]byte) (keyring.GossipRing, [][]byte, error)
-		phase keyring.RingPhase
-		keys  string
-		want  keyring.RingPhase
-		ring  string
+		step      func(keyring.GossipRing, [][]byte) (keyring.GossipRing, [][]byte, error)
+		phase     keyring.RingPhase
+		keys      string
+		wantPhase keyring.RingPhase
+		wantKeys  string
 	}{
 		"begin":                                {begin, keyring.RingStable, "a", keyring.RingInstall, "az"},
 		"begin, of a mesh without a record":    {begin, "", "a", keyring.RingInstall, "az"},
@@ -63,23 +63,23 @@ func TestGossipRingRotationSteps(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r, keys, err := tc.step(keyring.GossipRing{Phase: tc.phase}, ringOf(tc.keys))
-			if err != nil || r.Phase != tc.want || lettersOf(keys) != tc.ring || r.Since != now {
+			if err != nil || r.Phase != tc.wantPhase || lettersOf(keys) != tc.wantKeys || r.Since != now {
 				t.Errorf("ring = %+v with keys %q, error %v; want phase %v with keys %q, starting now",
-					r, lettersOf(keys), err, tc.want, tc.ring)
+					r, lettersOf(keys), err, tc.wantPhase, tc.wantKeys)
 			}
-			if again, err := keyring.ParseRing(slices.Concat(keys...)); err != nil || lettersOf(again) != tc.ring {
-				t.Errorf("ParseRing of the serialized ring = %q, %v; want %q", lettersOf(again), err, tc.ring)
+			if again, err := keyring.ParseRing(slices.Concat(keys...)); err != nil || lettersOf(again) != tc.wantKeys {
+				t.Errorf("ParseRing of the serialized ring = %q, %v; want %q", lettersOf(again), err, tc.wantKeys)
 			}
 		})
 	}
 
 	for name, err := range map[string]error{
-		"nothing to advance":    third(advance(keyring.GossipRing{Phase: keyring.RingStable}, ringOf("a"))),
-		"no record":             third(advance(keyring.GossipRing{}, ringOf("a"))),
-		"nothing was installed": third(advance(keyring.GossipRing{Phase: keyring.RingInstall}, ringOf("a"))),
-		"no keys":               third(begin(keyring.GossipRing{}, nil)),
-		"a key that is there":   third(begin(keyring.GossipRing{}, ringOf("z"))),
-		"a short key":           third(keyring.BeginRing(keyring.GossipRing{}, ringOf("a"), []byte("short"), now)),
+		"nothing to advance":    ringStepError(advance(keyring.GossipRing{Phase: keyring.RingStable}, ringOf("a"))),
+		"no record":             ringStepError(advance(keyring.GossipRing{}, ringOf("a"))),
+		"nothing was installed": ringStepError(advance(keyring.GossipRing{Phase: keyring.RingInstall}, ringOf("a"))),
+		"no keys":               ringStepError(begin(keyring.GossipRing{}, nil)),
+		"a key that is there":   ringStepError(begin(keyring.GossipRing{}, ringOf("z"))),
+		"a short key":           ringStepError(keyring.BeginRing(keyring.GossipRing{}, ringOf("a"), []byte("short"), now)),
 	} {
 		if err == nil {
 			t.Errorf("%s: the rotation step succeeded, want an error", name)
@@ -93,7 +93,7 @@ func TestGossipRingRotationSteps(t *testing.T) {
 	}
 }
 
-func third[A, B any](_ A, _ B, err error) error { return err }
+func ringStepError[A, B any](_ A, _ B, err error) error { return err }
 
 // Each node adopts a new ring at its own pace, each rotation step waits for all nodes, and a new rotation
 // may begin at any moment. In every such sequence, any two nodes must be able to decrypt each other's
@@ -103,9 +103,9 @@ func TestNodesCanGossipThroughoutRingRotation(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		const nodes = 4
 		ring, keys := keyring.NewRing(now), ringOf("a")
-		held := make([][][]byte, nodes)
-		for i := range held {
-			held[i] = keys
+		nodeKeys := make([][][]byte, nodes)
+		for i := range nodeKeys {
+			nodeKeys[i] = keys
 		}
 		behind := make([]bool, nodes)
 		next := byte('a')
@@ -115,7 +115,7 @@ func TestNodesCanGossipThroughoutRingRotation(t *testing.T) {
 			node := rapid.IntRange(0, nodes-1).Draw(t, "node")
 			switch rapid.SampledFrom([]string{"view", "view", "view", "advance", "begin"}).Draw(t, "step") {
 			case "view":
-				held[node], behind[node] = keys, false
+				nodeKeys[node], behind[node] = keys, false
 			case "advance":
 				if ring.Phase == keyring.RingStable || slices.Contains(behind, true) {
 					continue
@@ -139,11 +139,11 @@ func TestNodesCanGossipThroughoutRingRotation(t *testing.T) {
 				behind = []bool{true, true, true, true}
 			}
 
-			for i := range held {
-				for j := range held {
-					if !slices.ContainsFunc(held[j], func(k []byte) bool { return bytes.Equal(k, held[i][0]) }) {
+			for i := range nodeKeys {
+				for j := range nodeKeys {
+					if !slices.ContainsFunc(nodeKeys[j], func(k []byte) bool { return bytes.Equal(k, nodeKeys[i][0]) }) {
 						t.Fatalf("in phase %s, node %d encrypts with key %q, which is missing from the ring of node %d (%q)",
-							ring.Phase, i, lettersOf(held[i][:1]), j, lettersOf(held[j]))
+							ring.Phase, i, lettersOf(nodeKeys[i][:1]), j, lettersOf(nodeKeys[j]))
 					}
 				}
 			}

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestANodeBelongsToTheGroupsThatItUses(t *testing.T) {
+func TestNodeBelongsToItsRecipientGroups(t *testing.T) {
 	t.Parallel()
 	proxy := []keyring.Role{keyring.RoleProxy}
 	groups := []string{keyring.GroupControl, keyring.GroupGossip, keyring.GroupProxies,

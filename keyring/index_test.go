@@ -18,7 +18,7 @@ func oneOf[T any](r *rand.Rand, values ...T) T { return values[r.IntN(len(values
 
 // mutateRandomly returns either the map itself or a copy in which some random records are written or
 // deleted.
-func changedByChance[R any](r *rand.Rand, m map[string]*R, record func(id string) *R) map[string]*R {
+func mutateRandomly[R any](r *rand.Rand, m map[string]*R, record func(id string) *R) map[string]*R {
 	if r.IntN(3) == 0 {
 		return m
 	}
@@ -36,8 +36,8 @@ func changedByChance[R any](r *rand.Rand, m map[string]*R, record func(id string
 	return out
 }
 
-func nextByChance(r *rand.Rand, c keyring.Contents) keyring.Contents {
-	c.Nodes = changedByChance(r, c.Nodes, func(id string) *keyring.Node {
+func randomNextContents(r *rand.Rand, c keyring.Contents) keyring.Contents {
+	c.Nodes = mutateRandomly(r, c.Nodes, func(id string) *keyring.Node {
 		roles := []keyring.Role{keyring.RoleControl, keyring.RoleProxy, keyring.RoleAggregator}
 		return &keyring.Node{ID: id, Region: oneOf(r, "a", "b", "c", ""),
 			Addresses: keyring.Addresses{DialOut: r.IntN(4) == 0},
@@ -46,13 +46,13 @@ func nextByChance(r *rand.Rand, c keyring.Contents) keyring.Contents {
 				keyring.NodeQuarantined, keyring.NodeRevoked)}
 	})
 
-	c.SigningKeys = changedByChance(r, c.SigningKeys, func(id string) *keyring.SigningKey {
+	c.SigningKeys = mutateRandomly(r, c.SigningKeys, func(id string) *keyring.SigningKey {
 		return &keyring.SigningKey{KID: id, Node: oneOf(r, "1", "a"), Region: oneOf(r, "a", "b"),
 			RouteSelector: oneOf(r, "", "x"), State: oneOf(r, keyring.SigningActive, keyring.SigningRetired),
 			Kind: oneOf(r, keyring.SigningSession, keyring.SigningAssertion, keyring.SigningSSH)}
 	})
 
-	c.Groups = changedByChance(r, c.Groups, func(id string) *keyring.RecipientGroup {
+	c.Groups = mutateRandomly(r, c.Groups, func(id string) *keyring.RecipientGroup {
 		return &keyring.RecipientGroup{Name: id,
 			Wraps: []keyring.Wrap{{Node: oneOf(r, "1", "2")}, {Node: oneOf(r, "2", "3")}}}
 	})
@@ -69,7 +69,7 @@ func scan[R any](m map[string]*R, keep func(*R) bool) (out []*R) {
 	return out
 }
 
-func equalsScan[T comparable](t *testing.T, name string, got, want []T) {
+func checkEqualsScan[T comparable](t *testing.T, name string, got, want []T) {
 	t.Helper()
 	if !slices.Equal(got, want) {
 		t.Fatalf("%s = %v, want %v as found by a full scan", name, got, want)
@@ -84,19 +84,19 @@ func checkIndexes(t *testing.T, s *keyring.Snapshot) {
 	}
 
 	trusted := scan(s.Nodes, (*keyring.Node).Trusted)
-	equalsScan(t, "TrustedNodes", s.TrustedNodes(), trusted)
-	equalsScan(t, "CountTrusted", []int{s.CountTrusted()}, []int{len(trusted)})
-	equalsScan(t, "ControlNodes", s.ControlNodes(), with(keyring.RoleControl))
-	equalsScan(t, "Aggregators", s.Aggregators(), with(keyring.RoleAggregator))
-	equalsScan(t, "DistrustedNodes", s.DistrustedNodes(),
+	checkEqualsScan(t, "TrustedNodes", s.TrustedNodes(), trusted)
+	checkEqualsScan(t, "CountTrusted", []int{s.CountTrusted()}, []int{len(trusted)})
+	checkEqualsScan(t, "ControlNodes", s.ControlNodes(), with(keyring.RoleControl))
+	checkEqualsScan(t, "Aggregators", s.Aggregators(), with(keyring.RoleAggregator))
+	checkEqualsScan(t, "DistrustedNodes", s.DistrustedNodes(),
 		scan(s.Nodes, func(n *keyring.Node) bool { return !n.Trusted() && n.State != keyring.NodeLeft }))
-	equalsScan(t, "Regions", s.Regions(), s.Contents.Regions())
+	checkEqualsScan(t, "Regions", s.Regions(), s.Contents.Regions())
 
 	var relayed []string
 	for _, region := range []string{"", "a", "b", "c"} {
 		in := scan(s.Nodes, func(n *keyring.Node) bool { return n.Region == region })
-		equalsScan(t, "NodesIn", s.NodesIn(region), in)
-		equalsScan(t, "ProxiesIn", s.ProxiesIn(region),
+		checkEqualsScan(t, "NodesIn", s.NodesIn(region), in)
+		checkEqualsScan(t, "ProxiesIn", s.ProxiesIn(region),
 			slices.DeleteFunc(with(keyring.RoleProxy), func(n *keyring.Node) bool { return n.Region != region }))
 		if slices.ContainsFunc(in, func(n *keyring.Node) bool {
 			return n.HasRole(keyring.RoleProxy) && (n.State != keyring.NodeLeft || n.Addresses.DialOut)
@@ -104,11 +104,11 @@ func checkIndexes(t *testing.T, s *keyring.Snapshot) {
 			relayed = append(relayed, region)
 		}
 	}
-	equalsScan(t, "RelayedRegions", slices.Collect(s.RelayedRegions), relayed)
+	checkEqualsScan(t, "RelayedRegions", slices.Collect(s.RelayedRegions), relayed)
 
 	for _, k := range s.SigningKeys {
-		equalsScan(t, "KeysInSlot", s.KeysInSlot(k), scan(s.SigningKeys, k.SameSlot))
-		equalsScan(t, "VerifyingKeys", s.VerifyingKeys(k.Kind),
+		checkEqualsScan(t, "KeysInSlot", s.KeysInSlot(k), scan(s.SigningKeys, k.SameSlot))
+		checkEqualsScan(t, "VerifyingKeys", s.VerifyingKeys(k.Kind),
 			scan(s.SigningKeys, func(o *keyring.SigningKey) bool { return o.Kind == k.Kind && o.Verifies() }))
 	}
 
@@ -121,11 +121,11 @@ func checkIndexes(t *testing.T, s *keyring.Snapshot) {
 		}
 
 		slices.SortFunc(names, cmp.Compare)
-		equalsScan(t, "GroupsOf", s.GroupsOf(node), names)
+		checkEqualsScan(t, "GroupsOf", s.GroupsOf(node), names)
 	}
 }
 
-func TestIndexesEqualAScan(t *testing.T) {
+func TestSnapshotIndexesMatchFullScan(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -134,7 +134,7 @@ func TestIndexesEqualAScan(t *testing.T) {
 
 	for range 1000 {
 		before := s
-		s = s.Next(revision.Revision{}, nextByChance(r, s.Contents))
+		s = s.Next(revision.Revision{}, randomNextContents(r, s.Contents))
 		checkIndexes(t, s)
 		checkIndexes(t, before)
 		checkIndexes(t, &keyring.Snapshot{Contents: s.Contents})

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestAKeyIsIssuedWithSafeDefaults(t *testing.T) {
+func TestIssueKeyUsesSafeDefaults(t *testing.T) {
 	t.Parallel()
 	got := issued(t, nil)
 
@@ -62,7 +62,7 @@ func TestBootstrapKeyDefaults(t *testing.T) {
 	}
 }
 
-func TestAKeyKeepsItsScope(t *testing.T) {
+func TestIssueKeyPreservesRequestedScope(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) {
 		r.Regions = []string{"us-east", "eu-west", "us-east"}
@@ -86,7 +86,7 @@ func TestAKeyKeepsItsScope(t *testing.T) {
 	}
 }
 
-func TestIssueNamesTheFieldThatIsWrong(t *testing.T) {
+func TestIssueKeyErrorNamesInvalidField(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change   func(r *keyring.KeyRequest)

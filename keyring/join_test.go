@@ -44,7 +44,7 @@ func TestJoinSignaturesFollowTheProtocol(t *testing.T) {
 	}
 }
 
-func TestVerifyJoinRefuses(t *testing.T) {
+func TestVerifyJoinRejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	body := []byte("request")
 	sig := signedJoin(t, keyring.SignerNode, body)

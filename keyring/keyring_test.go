@@ -65,7 +65,7 @@ func enrolRequest(name string, roles ...keyring.Role) keyring.EnrolRequest {
 	}
 }
 
-func in(n keyring.Node, s keyring.NodeState) keyring.Node {
+func withNodeState(n keyring.Node, s keyring.NodeState) keyring.Node {
 	n.State = s
 	return n
 }

@@ -26,8 +26,8 @@ func TestKeyTransitions(t *testing.T) {
 	}
 
 	for name, tc := range map[string]struct {
-		do    func(k keyring.Key) (keyring.Key, error)
-		moves map[keyring.KeyState]keyring.KeyState
+		do          func(k keyring.Key) (keyring.Key, error)
+		transitions map[keyring.KeyState]keyring.KeyState
 	}{
 		"activate": {
 			func(k keyring.Key) (keyring.Key, error) { return keyring.ActivateKey(k, now) },
@@ -57,7 +57,7 @@ func TestKeyTransitions(t *testing.T) {
 				k.State = from
 
 				after, err := tc.do(k)
-				want, ok := tc.moves[from]
+				want, ok := tc.transitions[from]
 				if !ok {
 					wantRefusal(t, err, fault.Conflict, string(from))
 					want = from
@@ -103,7 +103,7 @@ func TestKeyStateChangesOverTime(t *testing.T) {
 	}
 }
 
-func TestASuccessorHasTheSameScopeAndAllItsUses(t *testing.T) {
+func TestSuccessorKeyKeepsScopeAndResetsUses(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) {
 		cidr("10.0.0.0/8")(r)
@@ -135,7 +135,7 @@ func TestASuccessorHasTheSameScopeAndAllItsUses(t *testing.T) {
 	}
 }
 
-func TestRotateRefuses(t *testing.T) {
+func TestRotateKeyRejectsInvalidRequests(t *testing.T) {
 	t.Parallel()
 	for name, r := range map[string]keyring.RotateRequest{
 		"itself":           {SuccessorPublicKey: public("key"), Now: now},
@@ -153,27 +153,27 @@ func TestRotateRefuses(t *testing.T) {
 	}
 }
 
-func TestWithoutGraceARotatedKeyAdmitsNobody(t *testing.T) {
+func TestKeyRotatedWithoutGraceRejectsJoins(t *testing.T) {
 	t.Parallel()
 	old, _, err := keyring.RotateKey(issued(t, nil),
 		keyring.RotateRequest{SuccessorPublicKey: public("next"), Now: now})
 	if err != nil || old.State != keyring.KeyRetired {
 		t.Fatalf("RotateKey without a grace period: state %s, error %v; want retired", old.State, err)
 	}
-	_, err = keyring.AdmitJoin(old, facts(nil))
+	_, err = keyring.AdmitJoin(old, joinFacts(nil))
 	wantRefusal(t, err, fault.Denied, "retired")
 }
 
-func TestARevocationCascades(t *testing.T) {
+func TestKeyRevocationCascadesToNodes(t *testing.T) {
 	t.Parallel()
 	k := issued(t, nil)
 	states := []keyring.NodeState{
 		keyring.NodeEnrolled, keyring.NodeActive, keyring.NodeExpired, keyring.NodeLeft, keyring.NodeQuarantined,
 		keyring.NodeRevoked,
 	}
-	var under []*keyring.Node
+	var nodesUnderKey []*keyring.Node
 	for _, s := range states {
-		under = append(under, ptr(in(enrolled(t, k, string(s)), s)))
+		nodesUnderKey = append(nodesUnderKey, ptr(withNodeState(enrolled(t, k, string(s)), s)))
 	}
 
 	for cascade, want := range map[keyring.Cascade]map[string]keyring.NodeState{
@@ -188,7 +188,7 @@ func TestARevocationCascades(t *testing.T) {
 	} {
 		t.Run(string(cascade), func(t *testing.T) {
 			t.Parallel()
-			after, changed, err := keyring.RevokeKey(k, under,
+			after, changed, err := keyring.RevokeKey(k, nodesUnderKey,
 				keyring.RevokeRequest{Cascade: cascade, Reason: "leaked", Now: now})
 			if err != nil {
 				t.Fatal(err)
@@ -211,7 +211,7 @@ func TestARevocationCascades(t *testing.T) {
 				t.Error(diff)
 			}
 
-			for i, n := range under {
+			for i, n := range nodesUnderKey {
 				if n.State != states[i] {
 					t.Errorf("RevokeKey modified its input node %s, want it unchanged", n.Name)
 				}
@@ -222,7 +222,7 @@ func TestARevocationCascades(t *testing.T) {
 
 func TestRevokeKeyFromAnyStateAndRepeatedly(t *testing.T) {
 	t.Parallel()
-	node := []*keyring.Node{ptr(in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive))}
+	node := []*keyring.Node{ptr(withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive))}
 	for _, from := range allKeyStates {
 		k := issued(t, nil)
 		k.State = from

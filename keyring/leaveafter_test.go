@@ -26,9 +26,9 @@ func TestDueToLeave(t *testing.T) {
 		}
 		return out
 	}
-	steady := func(count int, region string) contacts { return nodes(count, region, true, time.Hour) }
-	gone := func(count int, region string) contacts { return nodes(count, region, false, after) }
-	with := func(c contacts, key string, roles ...keyring.Role) contacts {
+	liveNodes := func(count int, region string) contacts { return nodes(count, region, true, time.Hour) }
+	silentNodes := func(count int, region string) contacts { return nodes(count, region, false, after) }
+	withKeyAndRoles := func(c contacts, key string, roles ...keyring.Role) contacts {
 		c[0].Node.BoundKey, c[0].Node.Roles = key, roles
 		return c
 	}
@@ -37,22 +37,22 @@ func TestDueToLeave(t *testing.T) {
 		mesh []contacts
 		want int
 	}{
-		"four of five":      {[]contacts{gone(4, "a"), steady(1, "a"), steady(3, "b")}, 4},
-		"not long enough":   {[]contacts{nodes(1, "a", false, after-time.Second), steady(3, "a")}, 0},
-		"another key":       {[]contacts{with(gone(1, "a"), "plain", keyring.RoleProxy), steady(3, "a")}, 0},
-		"a key that is not": {[]contacts{with(gone(1, "a"), "deleted", keyring.RoleProxy), steady(3, "a")}, 0},
-		"another role, too": {[]contacts{with(gone(1, "a"), "fleet", keyring.RoleProxy, keyring.RoleAggregator),
-			steady(3, "a")}, 0},
-		"a whole region": {[]contacts{gone(2, "a"), steady(9, "b")}, 0},
-		"all proxies of a region": {[]contacts{gone(2, "a"), with(steady(1, "a"), "plain", keyring.RoleControl),
-			steady(9, "b")}, 0},
-		"a region that is returning": {[]contacts{gone(2, "a"), nodes(1, "a", true, time.Second),
-			steady(9, "b")}, 0},
-		"most of the mesh":               {[]contacts{gone(4, "a"), steady(3, "a")}, 0},
-		"most of the mesh, over regions": {[]contacts{gone(1, "a"), steady(3, "a"), gone(3, "b")}, 0},
-		"most of the mesh is returning":  {[]contacts{gone(1, "a"), nodes(3, "a", true, 0), steady(3, "a")}, 0},
-		"one, long after most": {[]contacts{gone(1, "a"), nodes(9, "a", false, time.Hour),
-			steady(3, "a")}, 1},
+		"four of five":      {[]contacts{silentNodes(4, "a"), liveNodes(1, "a"), liveNodes(3, "b")}, 4},
+		"not long enough":   {[]contacts{nodes(1, "a", false, after-time.Second), liveNodes(3, "a")}, 0},
+		"another key":       {[]contacts{withKeyAndRoles(silentNodes(1, "a"), "plain", keyring.RoleProxy), liveNodes(3, "a")}, 0},
+		"a key that is not": {[]contacts{withKeyAndRoles(silentNodes(1, "a"), "deleted", keyring.RoleProxy), liveNodes(3, "a")}, 0},
+		"another role, too": {[]contacts{withKeyAndRoles(silentNodes(1, "a"), "fleet", keyring.RoleProxy, keyring.RoleAggregator),
+			liveNodes(3, "a")}, 0},
+		"a whole region": {[]contacts{silentNodes(2, "a"), liveNodes(9, "b")}, 0},
+		"all proxies of a region": {[]contacts{silentNodes(2, "a"), withKeyAndRoles(liveNodes(1, "a"), "plain", keyring.RoleControl),
+			liveNodes(9, "b")}, 0},
+		"a region that is returning": {[]contacts{silentNodes(2, "a"), nodes(1, "a", true, time.Second),
+			liveNodes(9, "b")}, 0},
+		"most of the mesh":               {[]contacts{silentNodes(4, "a"), liveNodes(3, "a")}, 0},
+		"most of the mesh, over regions": {[]contacts{silentNodes(1, "a"), liveNodes(3, "a"), silentNodes(3, "b")}, 0},
+		"most of the mesh is returning":  {[]contacts{silentNodes(1, "a"), nodes(3, "a", true, 0), liveNodes(3, "a")}, 0},
+		"one, long after most": {[]contacts{silentNodes(1, "a"), nodes(9, "a", false, time.Hour),
+			liveNodes(3, "a")}, 1},
 	} {
 		if got := s.DueToLeave(slices.Concat(tc.mesh...)); len(got) != tc.want {
 			t.Errorf("%s: DueToLeave returned %d nodes, want %d", name, len(got), tc.want)
@@ -60,7 +60,7 @@ func TestDueToLeave(t *testing.T) {
 	}
 }
 
-func TestLeaveAfterHasBoundsAndNeedsProxies(t *testing.T) {
+func TestLeaveAfterRequiresValidRangeAndProxyGrant(t *testing.T) {
 	t.Parallel()
 	public, _, err := ed25519.GenerateKey(nil)
 	if err != nil {

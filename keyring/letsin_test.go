@@ -9,7 +9,7 @@ import (
 
 func TestKeyGrantsAccess(t *testing.T) {
 	t.Parallel()
-	in := func(s keyring.KeyState) *keyring.Key { return &keyring.Key{State: s} }
+	keyInState := func(s keyring.KeyState) *keyring.Key { return &keyring.Key{State: s} }
 	awaiting, approved := &keyring.Key{State: keyring.KeyPending,
 		NeedsApproval: true}, &keyring.Key{State: keyring.KeyActive, NeedsApproval: true, ApprovedAt: now}
 	proposed := &keyring.Key{State: keyring.KeyPending, ProposedBy: "n-1", Predecessor: "k-0"}
@@ -18,24 +18,24 @@ func TestKeyGrantsAccess(t *testing.T) {
 		before, after *keyring.Key
 		want          bool
 	}{
-		"issued":      {nil, in(keyring.KeyActive), false},
+		"issued":      {nil, keyInState(keyring.KeyActive), false},
 		"a successor": {nil, &keyring.Key{State: keyring.KeyActive, Predecessor: "k-0"}, true},
 		"a successor that waits": {nil, &keyring.Key{State: keyring.KeyPending, Predecessor: "k-0",
 			NeedsApproval: true}, false},
 		"proposed": {nil, proposed, false},
 		"its rotation is complete": {proposed, &keyring.Key{State: keyring.KeyActive, ProposedBy: "n-1",
 			Predecessor: "k-0"}, true},
-		"resumed":                 {in(keyring.KeySuspended), in(keyring.KeyActive), true},
-		"resumed into retirement": {in(keyring.KeySuspended), in(keyring.KeyRetiring), true},
+		"resumed":                 {keyInState(keyring.KeySuspended), keyInState(keyring.KeyActive), true},
+		"resumed into retirement": {keyInState(keyring.KeySuspended), keyInState(keyring.KeyRetiring), true},
 		"approved":                {awaiting, approved, true},
-		"a use returned":          {in(keyring.KeyExhausted), in(keyring.KeyActive), true},
-		"its time has come":       {in(keyring.KeyPending), in(keyring.KeyActive), false},
-		"rotated":                 {in(keyring.KeyActive), in(keyring.KeyRetiring), false},
-		"suspended":               {in(keyring.KeyActive), in(keyring.KeySuspended), false},
-		"revoked":                 {in(keyring.KeySuspended), in(keyring.KeyRevoked), false},
-		"suspended, another reason": {in(keyring.KeySuspended),
+		"a use returned":          {keyInState(keyring.KeyExhausted), keyInState(keyring.KeyActive), true},
+		"its time has come":       {keyInState(keyring.KeyPending), keyInState(keyring.KeyActive), false},
+		"rotated":                 {keyInState(keyring.KeyActive), keyInState(keyring.KeyRetiring), false},
+		"suspended":               {keyInState(keyring.KeyActive), keyInState(keyring.KeySuspended), false},
+		"revoked":                 {keyInState(keyring.KeySuspended), keyInState(keyring.KeyRevoked), false},
+		"suspended, another reason": {keyInState(keyring.KeySuspended),
 			&keyring.Key{State: keyring.KeySuspended, Reason: "x"}, false},
-		"revoked while it waits": {awaiting, in(keyring.KeyRevoked), false},
+		"revoked while it waits": {awaiting, keyInState(keyring.KeyRevoked), false},
 		"approved, its secret waits": {proposed, &keyring.Key{State: keyring.KeyPending, ProposedBy: "n-1",
 			NeedsApproval: true, ApprovedAt: now}, false},
 	} {
@@ -47,20 +47,20 @@ func TestKeyGrantsAccess(t *testing.T) {
 
 func TestNodeGrantsAccess(t *testing.T) {
 	t.Parallel()
-	in := func(s keyring.NodeState) *keyring.Node { return &keyring.Node{State: s, BoundKey: "k-1"} }
+	nodeInState := func(s keyring.NodeState) *keyring.Node { return &keyring.Node{State: s, BoundKey: "k-1"} }
 
 	for name, tc := range map[string]struct {
 		before, after *keyring.Node
 		want          bool
 	}{
-		"enrolled":             {nil, in(keyring.NodeEnrolled), true},
-		"unknown, quarantined": {nil, in(keyring.NodeQuarantined), false},
-		"released":             {in(keyring.NodeQuarantined), in(keyring.NodeActive), true},
-		"recovered":            {in(keyring.NodeExpired), in(keyring.NodeActive), false},
-		"confirmed":            {in(keyring.NodeEnrolled), in(keyring.NodeActive), false},
-		"quarantined":          {in(keyring.NodeActive), in(keyring.NodeQuarantined), false},
-		"revoked":              {in(keyring.NodeQuarantined), in(keyring.NodeRevoked), false},
-		"re-bound": {in(keyring.NodeActive), &keyring.Node{State: keyring.NodeActive, BoundKey: "k-2"},
+		"enrolled":             {nil, nodeInState(keyring.NodeEnrolled), true},
+		"unknown, quarantined": {nil, nodeInState(keyring.NodeQuarantined), false},
+		"released":             {nodeInState(keyring.NodeQuarantined), nodeInState(keyring.NodeActive), true},
+		"recovered":            {nodeInState(keyring.NodeExpired), nodeInState(keyring.NodeActive), false},
+		"confirmed":            {nodeInState(keyring.NodeEnrolled), nodeInState(keyring.NodeActive), false},
+		"quarantined":          {nodeInState(keyring.NodeActive), nodeInState(keyring.NodeQuarantined), false},
+		"revoked":              {nodeInState(keyring.NodeQuarantined), nodeInState(keyring.NodeRevoked), false},
+		"re-bound": {nodeInState(keyring.NodeActive), &keyring.Node{State: keyring.NodeActive, BoundKey: "k-2"},
 			true},
 	} {
 		if got := keyring.NodeGrantsAccess(tc.before, tc.after); got != tc.want {

@@ -16,7 +16,7 @@ import (
 
 // formatLineage renders a lineage as "a(n1 n2) → b(n3; +n4)", where +n4 is a node that joined with another
 // key and is now bound to b.
-func drawn(chain []keyring.Branch) string {
+func formatLineage(chain []keyring.Branch) string {
 	var parts []string
 	for _, b := range chain {
 		text := strings.Join(ids(b.Nodes), " ")
@@ -38,9 +38,9 @@ func TestKeyLineage(t *testing.T) {
 	}
 
 	for name, tc := range map[string]struct {
-		keys  []*keyring.Key
-		nodes []*keyring.Node
-		of    map[string]string
+		keys      []*keyring.Key
+		nodes     []*keyring.Node
+		wantByKey map[string]string
 	}{
 		"a key alone": {[]*keyring.Key{link("a", "", "")}, nil,
 			map[string]string{"a": "a()", "unknown": "", "": ""}},
@@ -75,8 +75,8 @@ func TestKeyLineage(t *testing.T) {
 			}
 
 			s := snapshot(c)
-			for of, want := range tc.of {
-				if diff := cmp.Diff(want, drawn(s.Lineage(of))); diff != "" {
+			for of, want := range tc.wantByKey {
+				if diff := cmp.Diff(want, formatLineage(s.Lineage(of))); diff != "" {
 					t.Errorf("Lineage(%q) mismatch (-want +got):\n%s", of, diff)
 				}
 			}
@@ -122,7 +122,7 @@ func TestLineageIsAForest(t *testing.T) {
 			},
 			"join": func(rt *rapid.T) {
 				k, name := key(rt), fmt.Sprint("n", len(c.Nodes))
-				admitted, err := keyring.AdmitJoin(*k, facts(func(f *keyring.JoinFacts) { f.Now, f.Node = at, name }))
+				admitted, err := keyring.AdmitJoin(*k, joinFacts(func(f *keyring.JoinFacts) { f.Now, f.Node = at, name }))
 				if err != nil {
 					return
 				}
@@ -170,7 +170,7 @@ func TestLineageIsAForest(t *testing.T) {
 					members := map[string]bool{}
 					for _, b := range chain {
 						if members[b.Key.ID] {
-							rt.Fatalf("key %s appears twice in the chain of %s, want once: %s", b.Key.ID, id, drawn(chain))
+							rt.Fatalf("key %s appears twice in the chain of %s, want once: %s", b.Key.ID, id, formatLineage(chain))
 						}
 						members[b.Key.ID] = true
 						for _, n := range b.Nodes {
@@ -181,21 +181,21 @@ func TestLineageIsAForest(t *testing.T) {
 							under[n.ID] = b.Key.ID
 						}
 						if len(b.Rebound) > 0 && !damaged {
-							rt.Fatalf("a node was rebound to a key outside its own chain: %s", drawn(chain))
+							rt.Fatalf("a node was rebound to a key outside its own chain: %s", formatLineage(chain))
 						}
 					}
 
 					if !members[id] || (!damaged && k.Successor != "" && !members[k.Successor]) ||
 						(!damaged && k.Predecessor != "" && !members[k.Predecessor]) {
 						rt.Fatalf("the chain of key %s lacks the key itself, its predecessor %q or its successor %q: %s",
-							id, k.Predecessor, k.Successor, drawn(chain))
+							id, k.Predecessor, k.Successor, formatLineage(chain))
 					}
 					for other := range members {
 						again := s.Lineage(other)
 						if len(again) != len(chain) || !slices.ContainsFunc(again,
 							func(b keyring.Branch) bool { return b.Key.ID == id }) {
 							rt.Fatalf("key %s is in the chain of %s (%s), but its own chain is %s; want the same chain",
-								other, id, drawn(chain), drawn(again))
+								other, id, formatLineage(chain), formatLineage(again))
 						}
 					}
 				}

@@ -107,8 +107,8 @@ func TestFindKey(t *testing.T) {
 	}})
 
 	for name, tc := range map[string]struct {
-		ask, want string
-		kind      fault.Kind
+		query, want string
+		kind        fault.Kind
 	}{
 		"by id":                 {"k1", "k1", 0},
 		"a name and its newest": {"edge", "k2", 0},
@@ -120,7 +120,7 @@ func TestFindKey(t *testing.T) {
 		"an unknown name":       {"x", "", fault.NotFound},
 		"nothing":               {"", "", fault.NotFound},
 	} {
-		k, err := s.FindKey(tc.ask)
+		k, err := s.FindKey(tc.query)
 		if tc.want == "" && !fault.Is(err, tc.kind) || tc.want != "" && (err != nil || k.ID != tc.want) {
 			t.Errorf("%s: FindKey = %v, %v; want key %q or, if that is empty, an error of kind %v",
 				name, k, err, tc.want, tc.kind)
@@ -228,7 +228,7 @@ func TestFindNode(t *testing.T) {
 	}
 }
 
-func TestSigningKeysOfASnapshot(t *testing.T) {
+func TestSnapshotSigningKeyLookups(t *testing.T) {
 	t.Parallel()
 	keys := map[string]*keyring.SigningKey{}
 	for i, k := range []keyring.SigningKey{

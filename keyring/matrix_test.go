@@ -91,7 +91,7 @@ DestroySigningKey        !conflict   !conflict   !conflict   destroyed   !confli
 RevokeSigningKey         revoked     revoked     revoked     !conflict   !conflict   -
 `
 
-func TestKeyMatrix(t *testing.T) {
+func TestKeyStateTransitionMatrix(t *testing.T) {
 	t.Parallel()
 	type key = keyring.Key
 	late := now.Add(48 * time.Hour)
@@ -126,11 +126,11 @@ func TestKeyMatrix(t *testing.T) {
 			if k.State == keyring.KeyExhausted {
 				k.Uses = k.MaxUses
 			}
-			return keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now = at }))
+			return keyring.AdmitJoin(k, joinFacts(func(f *keyring.JoinFacts) { f.Now = at }))
 		}
 	}
 
-	rotator := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	rotator := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	scheduled := func(k key) key {
 		k.RotateEvery, k.RotateGrace, k.Rotator, k.RotateRequested = 24*time.Hour, time.Hour, rotator.ID, true
 		return k
@@ -153,14 +153,14 @@ func TestKeyMatrix(t *testing.T) {
 			return after, err
 		}
 	}
-	giveBack := func(at time.Time) func(key) (key, error) {
+	returnUse := func(at time.Time) func(key) (key, error) {
 		return func(k key) (key, error) { return keyring.ReturnUse(k, "n-1", at), nil }
 	}
 
-	machine[key]{
-		matrix: keyMatrix, states: "KeyState", of: "Key",
+	stateMachine[key]{
+		matrix: keyMatrix, stateType: "KeyState", recordType: "Key",
 		state: func(k key) string { return string(k.State) },
-		in: func(s string) key {
+		newInState: func(s string) key {
 			k := issued(t, nil)
 			k.State = keyring.KeyState(s)
 			switch k.State {
@@ -227,13 +227,13 @@ func TestKeyMatrix(t *testing.T) {
 				after, _ := keyring.SweepProposal(k, nil, now)
 				return after, nil
 			},
-			"ReturnUse":      giveBack(now),
-			"ReturnUse/late": giveBack(late),
+			"ReturnUse":      returnUse(now),
+			"ReturnUse/late": returnUse(late),
 		},
 	}.check(t)
 }
 
-func TestNodeMatrix(t *testing.T) {
+func TestNodeStateTransitionMatrix(t *testing.T) {
 	t.Parallel()
 	type node = keyring.Node
 	from, to, err := keyring.RotateKey(issued(t, nil),
@@ -246,10 +246,10 @@ func TestNodeMatrix(t *testing.T) {
 		return func(n node) (node, error) { n, _, _ = keyring.SweepNode(n, since, now.Add(after)); return n, nil }
 	}
 
-	machine[node]{
-		matrix: nodeMatrix, states: "NodeState", of: "Node",
-		state: func(n node) string { return string(n.State) },
-		in:    func(s string) node { return in(enrolled(t, from, "a"), keyring.NodeState(s)) },
+	stateMachine[node]{
+		matrix: nodeMatrix, stateType: "NodeState", recordType: "Node",
+		state:      func(n node) string { return string(n.State) },
+		newInState: func(s string) node { return withNodeState(enrolled(t, from, "a"), keyring.NodeState(s)) },
 		do: map[string]func(node) (node, error){
 			"ConfirmNode":    func(n node) (node, error) { return keyring.ConfirmNode(n, now) },
 			"RecoverNode":    func(n node) (node, error) { n, _ = keyring.RecoverNode(n, now); return n, nil },
@@ -282,7 +282,7 @@ func TestNodeMatrix(t *testing.T) {
 	}.check(t)
 }
 
-func TestSigningKeyMatrix(t *testing.T) {
+func TestSigningKeyStateTransitionMatrix(t *testing.T) {
 	t.Parallel()
 	type key = keyring.SigningKey
 	sweep := func(knownSince, at time.Time) func(key) (key, error) {
@@ -293,11 +293,11 @@ func TestSigningKeyMatrix(t *testing.T) {
 		}
 	}
 
-	machine[key]{
-		matrix: signingMatrix, states: "SigningState", of: "SigningKey",
+	stateMachine[key]{
+		matrix: signingMatrix, stateType: "SigningState", recordType: "SigningKey",
 		state: func(k key) string { return string(k.State) },
-		in: func(s string) key {
-			k := inState(announced(t, in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive), "s1", nil),
+		newInState: func(s string) key {
+			k := inState(announced(t, withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive), "s1", nil),
 				keyring.SigningState(s))
 			k.RetireAt = now.Add(time.Hour)
 			return k
@@ -322,20 +322,20 @@ func TestSigningKeyMatrix(t *testing.T) {
 }
 
 // stateMachine pairs a transition matrix with the functions that it is checked against.
-type machine[T any] struct {
-	matrix string
-	states string // name of the state type, such as "KeyState"
-	of     string // name of the type that the transitions take and return
-	state  func(T) string
-	in     func(state string) T
-	do     map[string]func(T) (T, error)
+type stateMachine[T any] struct {
+	matrix     string
+	stateType  string // name of the state type, such as "KeyState"
+	recordType string // name of the type that the transitions take and return
+	state      func(T) string
+	newInState func(state string) T
+	do         map[string]func(T) (T, error)
 }
 
-func (m machine[T]) check(t *testing.T) {
+func (m stateMachine[T]) check(t *testing.T) {
 	t.Helper()
 	lines := strings.Split(strings.TrimSpace(m.matrix), "\n")
 	columns := strings.Fields(lines[0])
-	if declared := declaredStates(t, m.states); !slices.Equal(slices.Sorted(slices.Values(columns)), declared) {
+	if declared := declaredStates(t, m.stateType); !slices.Equal(slices.Sorted(slices.Values(columns)), declared) {
 		t.Fatalf("states in the matrix = %v, want the states that the package declares: %v", columns, declared)
 	}
 
@@ -357,7 +357,7 @@ func (m machine[T]) check(t *testing.T) {
 		for i, from := range columns {
 			t.Run(name+"/"+from, func(t *testing.T) {
 				t.Parallel()
-				m.cell(t, do, from, cells[i])
+				m.checkCell(t, do, from, cells[i])
 			})
 		}
 	}
@@ -367,14 +367,14 @@ func (m machine[T]) check(t *testing.T) {
 			t.Errorf("test function %s has no row in the matrix", name)
 		}
 	}
-	if have, want := slices.Sorted(maps.Keys(covered)), transitions(t, m.of); !slices.Equal(have, want) {
+	if have, want := slices.Sorted(maps.Keys(covered)), exportedTransitions(t, m.recordType); !slices.Equal(have, want) {
 		t.Errorf("transitions in the matrix = %v, want the transitions that the package exports: %v", have, want)
 	}
 }
 
-func (m machine[T]) cell(t *testing.T, do func(T) (T, error), from, want string) {
+func (m stateMachine[T]) checkCell(t *testing.T, do func(T) (T, error), from, want string) {
 	t.Helper()
-	before := m.in(from)
+	before := m.newInState(from)
 	after, err := do(before)
 	if kind, refused := strings.CutPrefix(want, "!"); refused {
 		if err == nil || fault.KindOf(err).String() != kind {
@@ -392,13 +392,13 @@ func (m machine[T]) cell(t *testing.T, do func(T) (T, error), from, want string)
 		t.Errorf("state after the transition = %s, want %s", got, want)
 	}
 
-	if !reflect.DeepEqual(m.in(from), before) {
+	if !reflect.DeepEqual(m.newInState(from), before) {
 		t.Error("the transition modified its input, want it unchanged")
 	}
 }
 
 // parsePackageSources parses the package's non-test Go files.
-func sources(t *testing.T) []*ast.File {
+func parsePackageSources(t *testing.T) []*ast.File {
 	t.Helper()
 	entries, err := os.ReadDir(".")
 	if err != nil {
@@ -428,7 +428,7 @@ func isNamed(e ast.Expr, name string) bool {
 func declaredStates(t *testing.T, typ string) []string {
 	t.Helper()
 	var out []string
-	for _, f := range sources(t) {
+	for _, f := range parsePackageSources(t) {
 		ast.Inspect(f, func(n ast.Node) bool {
 			spec, ok := n.(*ast.ValueSpec)
 			if !ok || !isNamed(spec.Type, typ) {
@@ -453,10 +453,10 @@ func declaredStates(t *testing.T, typ string) []string {
 
 // exportedTransitions returns the sorted names of the exported functions whose first parameter has the
 // given type and whose first result is that type or a slice of it.
-func transitions(t *testing.T, typ string) []string {
+func exportedTransitions(t *testing.T, typ string) []string {
 	t.Helper()
 	var out []string
-	for _, f := range sources(t) {
+	for _, f := range parsePackageSources(t) {
 		for _, d := range f.Decls {
 			fn, ok := d.(*ast.FuncDecl)
 			if !ok || fn.Recv != nil || !fn.Name.IsExported() || len(fn.Type.Params.List) == 0 ||

@@ -60,7 +60,7 @@ func TestNodeTransitions(t *testing.T) {
 		for _, from := range allNodeStates {
 			t.Run(name+" "+string(from), func(t *testing.T) {
 				t.Parallel()
-				after, err := tc.do(in(enrolled(t, issued(t, nil), "a"), from))
+				after, err := tc.do(withNodeState(enrolled(t, issued(t, nil), "a"), from))
 				want, ok := tc.moves[from]
 				if !ok {
 					wantRefusal(t, err, fault.Conflict, string(from))
@@ -83,7 +83,7 @@ func TestNodeTransitions(t *testing.T) {
 
 func TestOverlongReasonIsRejected(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	after, err := keyring.RevokeNode(n, strings.Repeat("x", 513), now)
 	wantRefusal(t, err, fault.Invalid, "reason")
 	if after.State != keyring.NodeActive {
@@ -94,11 +94,11 @@ func TestOverlongReasonIsRejected(t *testing.T) {
 func TestSilenceChangesNodeState(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		state      keyring.NodeState
-		silentFor  time.Duration // for a node that joined 30 days ago
-		never      bool
-		want       keyring.NodeState
-		returnsUse bool
+		state         keyring.NodeState
+		silentFor     time.Duration // for a node that joined 30 days ago
+		neverListened bool
+		want          keyring.NodeState
+		returnsUse    bool
 	}{
 		"active, heard today":      {keyring.NodeActive, 23 * time.Hour, false, keyring.NodeActive, false},
 		"active, silent for a day": {keyring.NodeActive, 24 * time.Hour, false, keyring.NodeExpired, false},
@@ -113,10 +113,10 @@ func TestSilenceChangesNodeState(t *testing.T) {
 			false},
 		"active, but nobody has listened": {keyring.NodeActive, 0, true, keyring.NodeActive, false},
 	} {
-		n := in(enrolled(t, issued(t, nil), "a"), tc.state)
+		n := withNodeState(enrolled(t, issued(t, nil), "a"), tc.state)
 		at := now.Add(30 * 24 * time.Hour)
 		silentSince := at.Add(-tc.silentFor)
-		if tc.never {
+		if tc.neverListened {
 			silentSince = time.Time{}
 		}
 
@@ -133,9 +133,9 @@ func TestSilenceChangesNodeState(t *testing.T) {
 	}
 }
 
-func TestAMeshThatWasOffForAMonthKeepsItsNodes(t *testing.T) {
+func TestNodesSurviveMonthLongMeshShutdown(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	leaderBegan := now.Add(30 * 24 * time.Hour)
 	if _, changed, _ := keyring.SweepNode(n, leaderBegan, leaderBegan.Add(time.Minute)); changed {
 		t.Error("SweepNode changed the node one minute after the leader started, want it unchanged until it can report")
@@ -154,9 +154,9 @@ func TestTokenValidityByNodeState(t *testing.T) {
 	}
 }
 
-func TestANodeReturnsAfterMoreThanADay(t *testing.T) {
+func TestNodeRecoversAfterMoreThanOneDayOffline(t *testing.T) {
 	t.Parallel()
-	node := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	node := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	node.CertExpiresAt = now
 
 	for name, tc := range map[string]struct {
@@ -172,7 +172,7 @@ func TestANodeReturnsAfterMoreThanADay(t *testing.T) {
 		"it is revoked":                       {keyring.NodeRevoked, keyring.ExpireAfter, false},
 	} {
 		at := now.Add(tc.after)
-		after, returned := keyring.RecoverNode(in(node, tc.state), at)
+		after, returned := keyring.RecoverNode(withNodeState(node, tc.state), at)
 		if returned != tc.want || returned && (after.State != keyring.NodeActive ||
 			after.Reason != keyring.ReasonReturned || !after.StateSince.Equal(at)) || !returned &&
 			after.State != tc.state {

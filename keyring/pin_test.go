@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestAJoinerTrustsAControlNodeUnderThePinnedRoot(t *testing.T) {
+func TestVerifyPinnedAcceptsControlNodeUnderPinnedRoot(t *testing.T) {
 	t.Parallel()
 	c := newCA(t)
 	leaf := c.node(t, "n-1", true)
@@ -25,7 +25,7 @@ func TestAJoinerTrustsAControlNodeUnderThePinnedRoot(t *testing.T) {
 	}
 }
 
-func TestVerifyPinnedRefuses(t *testing.T) {
+func TestVerifyPinnedRejectsInvalidChains(t *testing.T) {
 	t.Parallel()
 	c, other := newCA(t), newCA(t)
 	control := c.node(t, "n-1", true)
@@ -65,7 +65,7 @@ func TestVerifyPinnedRefuses(t *testing.T) {
 	}
 }
 
-func TestAPinOutlivesAChangeOfCA(t *testing.T) {
+func TestPinRemainsValidAfterCARotation(t *testing.T) {
 	t.Parallel()
 	old, next := newCA(t), newCA(t)
 	cross, err := keyring.CrossSign(old.Authority, old.key, next.Authority, now)

@@ -57,7 +57,7 @@ func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 			},
 			"join": step(func() (keyring.Key, error) {
 				node := fmt.Sprint("n-", len(joined))
-				after, err := keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now, f.Node = at, node }))
+				after, err := keyring.AdmitJoin(k, joinFacts(func(f *keyring.JoinFacts) { f.Now, f.Node = at, node }))
 				if err == nil {
 					joined = append(joined, node)
 					if before.State != keyring.KeyActive && before.State != keyring.KeyRetiring {
@@ -199,7 +199,7 @@ func TestNodeInvariantsUnderRandomOperations(t *testing.T) {
 // revoked session key stays revoked.
 func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	rapid.Check(t, func(rt *rapid.T) {
 		at := now
 		keys := map[string]*keyring.SigningKey{}
@@ -209,7 +209,7 @@ func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 			return keys[keyring.SigningKID(keyring.SigningSession,
 				public(fmt.Sprint("s", rapid.IntRange(0, 4).Draw(rt, "key"))))]
 		}
-		on := func(do func(k keyring.SigningKey) ([]keyring.SigningKey, error)) func(*rapid.T) {
+		onRandomKey := func(do func(k keyring.SigningKey) ([]keyring.SigningKey, error)) func(*rapid.T) {
 			return func(rt *rapid.T) {
 				k := pick(rt)
 				if k == nil {
@@ -224,7 +224,7 @@ func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 				}
 			}
 		}
-		one := func(k keyring.SigningKey, err error) ([]keyring.SigningKey, error) {
+		asKeySlice := func(k keyring.SigningKey, err error) ([]keyring.SigningKey, error) {
 			return []keyring.SigningKey{k}, err
 		}
 
@@ -237,29 +237,29 @@ func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 				}
 			},
 			"time passes": func(*rapid.T) { at = at.Add(40 * time.Minute) },
-			"promote": on(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
+			"promote": onRandomKey(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
 				return keyring.Promote(k,
 					keys, at)
 			}),
-			"stop": on(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
-				return one(keyring.StopSigning(k,
+			"stop": onRandomKey(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
+				return asKeySlice(keyring.StopSigning(k,
 					at))
 			}),
-			"sweep": on(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
+			"sweep": onRandomKey(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
 				after, _ := keyring.SweepSigningKey(k, k.StateSince, at)
-				return one(after, nil)
+				return asKeySlice(after, nil)
 			}),
-			"destroy": on(
+			"destroy": onRandomKey(
 				func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
-					return one(keyring.DestroySigningKey(k,
+					return asKeySlice(keyring.DestroySigningKey(k,
 						at))
 				}),
-			"revoke": on(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
+			"revoke": onRandomKey(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
 				after, err := keyring.RevokeSigningKey(k, "", at)
 				if err == nil {
 					revoked[k.KID] = true
 				}
-				return one(after, err)
+				return asKeySlice(after, err)
 			}),
 			"": func(rt *rapid.T) {
 				count := map[keyring.SigningState]int{}

@@ -30,8 +30,8 @@ func pairOfKeys(t *testing.T) (from, to keyring.Key) {
 func TestRebindNode(t *testing.T) {
 	t.Parallel()
 	from, to := pairOfKeys(t)
-	node := in(enrolled(t, from, "a"), keyring.NodeActive)
-	with := func(change func(*keyring.Key)) keyring.Key { k := to; change(&k); return k }
+	node := withNodeState(enrolled(t, from, "a"), keyring.NodeActive)
+	successorWith := func(change func(*keyring.Key)) keyring.Key { k := to; change(&k); return k }
 	moved := node
 	moved.BoundKey = to.ID
 
@@ -43,22 +43,22 @@ func TestRebindNode(t *testing.T) {
 		wantText string
 	}{
 		"active":         {node, to, 1, fault.Internal, ""},
-		"expired":        {in(node, keyring.NodeExpired), to, 1, fault.Internal, ""},
-		"quarantined":    {in(node, keyring.NodeQuarantined), to, 1, fault.Internal, ""},
-		"left":           {in(node, keyring.NodeLeft), to, 1, fault.Conflict, "left"},
-		"revoked":        {in(node, keyring.NodeRevoked), to, 1, fault.Conflict, "revoked"},
+		"expired":        {withNodeState(node, keyring.NodeExpired), to, 1, fault.Internal, ""},
+		"quarantined":    {withNodeState(node, keyring.NodeQuarantined), to, 1, fault.Internal, ""},
+		"left":           {withNodeState(node, keyring.NodeLeft), to, 1, fault.Conflict, "left"},
+		"revoked":        {withNodeState(node, keyring.NodeRevoked), to, 1, fault.Conflict, "revoked"},
 		"to its own key": {moved, to, 1, fault.Conflict, "already"},
-		"to a suspended key": {node, with(func(k *keyring.Key) { k.State = keyring.KeySuspended }), 1, fault.Denied,
+		"to a suspended key": {node, successorWith(func(k *keyring.Key) { k.State = keyring.KeySuspended }), 1, fault.Denied,
 			"suspended"},
-		"to a revoked key": {node, with(func(k *keyring.Key) { k.State = keyring.KeyRevoked }), 1, fault.Denied,
+		"to a revoked key": {node, successorWith(func(k *keyring.Key) { k.State = keyring.KeyRevoked }), 1, fault.Denied,
 			"revoked"},
-		"to a used-up key": {node, with(func(k *keyring.Key) { k.State = keyring.KeyExhausted }), 1, fault.Denied,
+		"to a used-up key": {node, successorWith(func(k *keyring.Key) { k.State = keyring.KeyExhausted }), 1, fault.Denied,
 			"active key"},
-		"to more routes": {node, with(func(k *keyring.Key) { k.RouteSelector = "" }), 1, fault.Denied,
+		"to more routes": {node, successorWith(func(k *keyring.Key) { k.RouteSelector = "" }), 1, fault.Denied,
 			"route_selector"},
-		"to another region": {node, with(func(k *keyring.Key) { k.Regions = []string{"ap-south"} }),
+		"to another region": {node, successorWith(func(k *keyring.Key) { k.Regions = []string{"ap-south"} }),
 			1, fault.Denied, "regions"},
-		"to fewer roles": {node, with(
+		"to fewer roles": {node, successorWith(
 			func(k *keyring.Key) { k.Grants = []keyring.Role{keyring.RoleAggregator} }), 1, fault.Denied, "grants"},
 		"beyond max_active": {node, to, 2, fault.Exhausted, "max_active"},
 	} {
@@ -85,12 +85,12 @@ func TestRebindNode(t *testing.T) {
 func TestFollowRotation(t *testing.T) {
 	t.Parallel()
 	from, to := pairOfKeys(t)
-	node := in(enrolled(t, from, "a"), keyring.NodeActive)
+	node := withNodeState(enrolled(t, from, "a"), keyring.NodeActive)
 	state := func(k keyring.Key, s keyring.KeyState) *keyring.Key { k.State = s; return &k }
-	stranger := to
-	stranger.ID, stranger.Predecessor = "stranger", ""
-	elsewhere := node
-	elsewhere.BoundKey = "stranger"
+	unrelatedKey := to
+	unrelatedKey.ID, unrelatedKey.Predecessor = "stranger", ""
+	nodeOfOtherKey := node
+	nodeOfOtherKey.BoundKey = "stranger"
 
 	for name, tc := range map[string]struct {
 		node     keyring.Node
@@ -98,7 +98,7 @@ func TestFollowRotation(t *testing.T) {
 		want     bool
 	}{
 		"an active node":                   {node, &from, &to, true},
-		"an expired node":                  {in(node, keyring.NodeExpired), &from, &to, true},
+		"an expired node":                  {withNodeState(node, keyring.NodeExpired), &from, &to, true},
 		"to a used-up successor":           {node, &from, state(to, keyring.KeyExhausted), true},
 		"to an expired successor":          {node, &from, state(to, keyring.KeyExpired), true},
 		"to a successor that was rotated":  {node, &from, state(to, keyring.KeyRetired), true},
@@ -106,12 +106,12 @@ func TestFollowRotation(t *testing.T) {
 		"to a suspended successor":         {node, &from, state(to, keyring.KeySuspended), false},
 		"to a revoked successor":           {node, &from, state(to, keyring.KeyRevoked), false},
 		"from a revoked key":               {node, state(from, keyring.KeyRevoked), &to, false},
-		"to a key that is no successor":    {node, &from, &stranger, false},
+		"to a key that is no successor":    {node, &from, &unrelatedKey, false},
 		"no successor":                     {node, &from, nil, false},
 		"no key":                           {node, nil, &to, false},
-		"a node of another key":            {elsewhere, &from, &to, false},
-		"a quarantined node":               {in(node, keyring.NodeQuarantined), &from, &to, false},
-		"a revoked node":                   {in(node, keyring.NodeRevoked), &from, &to, false},
+		"a node of another key":            {nodeOfOtherKey, &from, &to, false},
+		"a quarantined node":               {withNodeState(node, keyring.NodeQuarantined), &from, &to, false},
+		"a revoked node":                   {withNodeState(node, keyring.NodeRevoked), &from, &to, false},
 	} {
 		after, moved := keyring.FollowRotation(tc.node, tc.from, tc.to)
 		if moved != tc.want || (after.BoundKey == to.ID) != tc.want {
@@ -124,9 +124,9 @@ func TestFollowRotation(t *testing.T) {
 func TestNodeSourceAddressRestrictions(t *testing.T) {
 	t.Parallel()
 	key, _ := pairOfKeys(t)
-	open := issued(t, nil)
+	unrestrictedKey := issued(t, nil)
 	s := keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Keys: map[string]*keyring.Key{key.ID: &key}})
-	bound := in(enrolled(t, key, "a"), keyring.NodeActive)
+	bound := withNodeState(enrolled(t, key, "a"), keyring.NodeActive)
 
 	for name, tc := range map[string]struct {
 		s        *keyring.Snapshot
@@ -141,7 +141,7 @@ func TestNodeSourceAddressRestrictions(t *testing.T) {
 		"its key is not there": {keyring.NewSnapshot(revision.Revision{}, keyring.Contents{}),
 			bound, netip.MustParseAddr("10.9.9.9"), "does not exist"},
 		"a key without sources": {keyring.NewSnapshot(revision.Revision{},
-			keyring.Contents{Keys: map[string]*keyring.Key{open.ID: &open}}), enrolled(t, open, "b"),
+			keyring.Contents{Keys: map[string]*keyring.Key{unrestrictedKey.ID: &unrestrictedKey}}), enrolled(t, unrestrictedKey, "b"),
 			netip.MustParseAddr("192.0.2.1"), ""},
 	} {
 		err := tc.s.AdmitsSource(&tc.node, tc.source)

@@ -11,7 +11,7 @@ import (
 
 // leakedSecretPart returns the first 16 consecutive characters of the test vector's secret that appear in
 // text, or "" if there are none.
-func gives(text string) string {
+func leakedSecretPart(text string) string {
 	body := vector[len("iapk_")+17:]
 	for i := range len(body) - 15 {
 		if strings.Contains(text, body[i:i+16]) {
@@ -21,7 +21,7 @@ func gives(text string) string {
 	return ""
 }
 
-func TestRedactHidesAKeyAndKeepsItsID(t *testing.T) {
+func TestRedactHidesSecretAndKeepsKeyID(t *testing.T) {
 	t.Parallel()
 	const hidden = "iapk_kzdvvj2umnduyauf_[redacted]"
 	for name, tc := range map[string]struct{ in, want string }{
@@ -64,7 +64,7 @@ func TestRedactHidesAKeyAndKeepsItsID(t *testing.T) {
 }
 
 // A key with any single typo after its prefix is still redacted completely, however it is quoted.
-func TestRedactHidesADamagedKey(t *testing.T) {
+func TestRedactHidesMistypedKey(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -78,7 +78,7 @@ func TestRedactHidesADamagedKey(t *testing.T) {
 			for _, quoted := range []string{in, fmt.Sprintf("key %q: unknown", in), fmt.Sprintf("key=%s", in),
 				"   3 |   key: \"" + in + "\"\n              ^"} {
 				shown := keyring.Redact(quoted)
-				if part := gives(shown); part != "" {
+				if part := leakedSecretPart(shown); part != "" {
 					t.Fatalf("redacted text %q leaks %s of the secret", shown, part)
 				}
 				if again := keyring.Redact(shown); again != shown {
@@ -94,12 +94,12 @@ func FuzzRedact(f *testing.F) {
 	f.Add("iapk_", "_")
 
 	f.Fuzz(func(t *testing.T, before, after string) {
-		if gives(before) != "" || gives(after) != "" {
+		if leakedSecretPart(before) != "" || leakedSecretPart(after) != "" {
 			return
 		}
 
 		shown := keyring.Redact(before + vector + after)
-		if part := gives(shown); part != "" {
+		if part := leakedSecretPart(shown); part != "" {
 			t.Errorf("redacted text %q leaks %s of the secret", shown, part)
 		}
 		if again := keyring.Redact(shown); again != shown {

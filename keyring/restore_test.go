@@ -18,10 +18,10 @@ import (
 )
 
 // meshRecords holds the replicated records of a mesh, with helpers that change them step by step.
-type history struct{ keyring.Contents }
+type meshRecords struct{ keyring.Contents }
 
-func newHistory() *history {
-	h := &history{keyring.Contents{
+func newMeshRecords() *meshRecords {
+	h := &meshRecords{keyring.Contents{
 		Mesh: keyring.Mesh{ID: "m-1"}, Keys: map[string]*keyring.Key{}, Nodes: map[string]*keyring.Node{},
 		Admins:      map[string]*keyring.Admin{},
 		SigningKeys: map[string]*keyring.SigningKey{},
@@ -32,23 +32,23 @@ func newHistory() *history {
 	return h
 }
 
-func (h *history) admin(id string, revoked time.Time) {
+func (h *meshRecords) admin(id string, revoked time.Time) {
 	h.Admins[id] = &keyring.Admin{ID: id, Name: id, ExpiresAt: now.Add(keyring.AdminLife), RevokedAt: revoked}
 }
 
-func (h *history) key(id string, s keyring.KeyState) {
+func (h *meshRecords) key(id string, s keyring.KeyState) {
 	h.Keys[id] = &keyring.Key{ID: id, State: s, ExpiresAt: now.Add(time.Hour)}
 }
 
-func (h *history) node(id string, s keyring.NodeState, roles ...keyring.Role) {
+func (h *meshRecords) node(id string, s keyring.NodeState, roles ...keyring.Role) {
 	h.Nodes[id] = &keyring.Node{ID: id, State: s, Roles: roles}
 }
 
-func (h *history) session(kid, node string, s keyring.SigningState) {
+func (h *meshRecords) session(kid, node string, s keyring.SigningState) {
 	h.SigningKeys[kid] = &keyring.SigningKey{KID: kid, Kind: keyring.SigningSession, Node: node, State: s}
 }
 
-func (h *history) revoke(kind keyring.RevocationKind, value string, block bool) {
+func (h *meshRecords) revoke(kind keyring.RevocationKind, value string, block bool) {
 	r := keyring.Revocation{Kind: kind, Value: value, Block: block, At: now}
 	if !block {
 		r.ExpiresAt = now.Add(keyring.MaxSession)
@@ -57,18 +57,18 @@ func (h *history) revoke(kind keyring.RevocationKind, value string, block bool) 
 }
 
 // clone copies the records, as a snapshot does.
-func (h *history) clone() *keyring.Contents {
+func (h *meshRecords) clone() *keyring.Contents {
 	c := h.Contents
-	c.Keys, c.Nodes, c.Admins, c.SigningKeys = copied(c.Keys), copied(c.Nodes), copied(c.Admins),
-		copied(c.SigningKeys)
+	c.Keys, c.Nodes, c.Admins, c.SigningKeys = cloneRecordMap(c.Keys), cloneRecordMap(c.Nodes), cloneRecordMap(c.Admins),
+		cloneRecordMap(c.SigningKeys)
 	c.Revocations = map[keyring.RevocationKind]map[string]*keyring.Revocation{}
 	for kind, values := range h.Revocations {
-		c.Revocations[kind] = copied(values)
+		c.Revocations[kind] = cloneRecordMap(values)
 	}
 	return &c
 }
 
-func copied[V any](m map[string]*V) map[string]*V {
+func cloneRecordMap[V any](m map[string]*V) map[string]*V {
 	out := make(map[string]*V, len(m))
 	for id, v := range m {
 		fresh := *v
@@ -82,10 +82,10 @@ func restoration(kept ...string) *keyring.Restoration {
 		By: "u-root", Kept: kept}
 }
 
-func TestRestoredStates(t *testing.T) {
+func TestPlanRestoreMergesSnapshotWithCurrentState(t *testing.T) {
 	t.Parallel()
 	r := restoration("n-kept")
-	snapshot, present := newHistory(), newHistory()
+	snapshot, present := newMeshRecords(), newMeshRecords()
 
 	for id, states := range map[string][2]keyring.KeyState{ // state in the snapshot, then current state
 		"k-active":          {keyring.KeyActive, keyring.KeyActive},
@@ -202,7 +202,7 @@ func TestRestoredStates(t *testing.T) {
 // and by nodes.
 func TestRestoreWithoutCurrentState(t *testing.T) {
 	t.Parallel()
-	snapshot := newHistory()
+	snapshot := newMeshRecords()
 	snapshot.key("k-1", keyring.KeyActive)
 	snapshot.key("k-2", keyring.KeyActive)
 	snapshot.node("n-control", keyring.NodeQuarantined, keyring.RoleControl)
@@ -255,7 +255,7 @@ func TestRestoreWithoutCurrentState(t *testing.T) {
 func TestRestoreNeverUndoesRevocation(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(rt *rapid.T) {
-		h := newHistory()
+		h := newMeshRecords()
 		var snapshots []*keyring.Contents
 		ids := func(what string) string { return what + fmt.Sprint(rapid.IntRange(0, 3).Draw(rt, what)) }
 
@@ -317,7 +317,7 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 		facts := keyring.RestoreFacts{Present: h.clone(), Snapshot: snapshot, Restoration: r,
 			ControlLeaves: rapid.Bool().Draw(rt, "departs"), Now: now}
 		got := keyring.PlanRestore(facts)
-		neverAccepts(rt, "before the confirmation", &h.Contents, &got.Contents)
+		checkRefusalsPreserved(rt, "before the confirmation", &h.Contents, &got.Contents)
 		for id, n := range got.Nodes {
 			if n.Trusted() && !slices.Contains(kept, id) {
 				rt.Fatalf("node %s is %s before the confirmation, want only kept nodes trusted", id, n.State)
@@ -355,19 +355,19 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 			}
 			got.Nodes[held.ID] = &n
 		}
-		neverAccepts(rt, "after the confirmation", &h.Contents, &got.Contents)
+		checkRefusalsPreserved(rt, "after the confirmation", &h.Contents, &got.Contents)
 	})
 }
 
 // checkRefusalsPreserved checks that the after state refuses everything that the before state refuses. A
 // record that is unknown to a state does not count as deliberately refused.
-func neverAccepts(rt *rapid.T, when string, before, after *keyring.Contents) {
+func checkRefusalsPreserved(rt *rapid.T, when string, before, after *keyring.Contents) {
 	for id, k := range before.Keys {
 		if after.Keys[id] == nil {
 			rt.Fatalf("%s: key %s is missing, want it kept", when, id)
 		}
-		if s := after.Keys[id].State; k.State == keyring.KeyRevoked && s != keyring.KeyRevoked || !opens(k.State) &&
-			opens(s) {
+		if s := after.Keys[id].State; k.State == keyring.KeyRevoked && s != keyring.KeyRevoked || !keyStateAdmitsNodes(k.State) &&
+			keyStateAdmitsNodes(s) {
 			rt.Fatalf("%s: key %s changed from %s to %s, want it no more usable than before", when, id, k.State, s)
 		}
 	}
@@ -406,7 +406,9 @@ func neverAccepts(rt *rapid.T, when string, before, after *keyring.Contents) {
 	}
 }
 
-func opens(s keyring.KeyState) bool { return s == keyring.KeyActive || s == keyring.KeyRetiring }
+func keyStateAdmitsNodes(s keyring.KeyState) bool {
+	return s == keyring.KeyActive || s == keyring.KeyRetiring
+}
 
 func TestRestorationClosesMeshAndFencesSessions(t *testing.T) {
 	t.Parallel()
@@ -433,7 +435,7 @@ func TestRestorationClosesMeshAndFencesSessions(t *testing.T) {
 	}
 }
 
-func TestRestorationStatements(t *testing.T) {
+func TestVerifyRestorationStatement(t *testing.T) {
 	t.Parallel()
 	pub, private, err := ed25519.GenerateKey(nil)
 	if err != nil {

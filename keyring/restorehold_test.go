@@ -7,7 +7,7 @@ import (
 )
 
 // A proxy's report can arrive in the middle of the confirmation, or come from the view of an earlier restore.
-func TestReportedHoldOfRestoreQuarantinesNobody(t *testing.T) {
+func TestReportedRestoreHoldDoesNotQuarantineNode(t *testing.T) {
 	t.Parallel()
 	current, other := restoration(), restoration()
 	other.Statement.NewEpoch--
@@ -18,7 +18,7 @@ func TestReportedHoldOfRestoreQuarantinesNobody(t *testing.T) {
 		other.HeldByRestore(): keyring.NodeQuarantined,
 		"disk stolen":         keyring.NodeQuarantined,
 	} {
-		state := newHistory()
+		state := newMeshRecords()
 		state.node("n-proxy", keyring.NodeActive, keyring.RoleProxy)
 		reported := keyring.Denial{Kind: keyring.DenyNode, Value: "n-proxy",
 			State: string(keyring.NodeQuarantined), Reason: reason}

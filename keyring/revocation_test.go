@@ -12,8 +12,8 @@ import (
 func TestNonBlockingRevocationExpiresWithLongestSession(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		r    keyring.RevocationRequest
-		over time.Duration // 0 means that the revocation never expires
+		r            keyring.RevocationRequest
+		expiresAfter time.Duration // 0 means that the revocation never expires
 	}{
 		"session": {keyring.RevocationRequest{Kind: keyring.RevokeSession, Value: "S1-_x"},
 			12*time.Hour + time.Minute},
@@ -34,16 +34,16 @@ func TestNonBlockingRevocationExpiresWithLongestSession(t *testing.T) {
 		}
 
 		switch {
-		case tc.over == 0 && r.Over(now.Add(1e6*time.Hour)):
+		case tc.expiresAfter == 0 && r.Over(now.Add(1e6*time.Hour)):
 			t.Errorf("%s: the revocation expires, want it permanent", name)
-		case tc.over != 0 && (r.Over(now.Add(tc.over-time.Second)) || !r.Over(now.Add(tc.over))):
+		case tc.expiresAfter != 0 && (r.Over(now.Add(tc.expiresAfter-time.Second)) || !r.Over(now.Add(tc.expiresAfter))):
 			t.Errorf("%s: the revocation expires at %v, want exactly when the longest-lived affected token expires",
 				name, r.ExpiresAt)
 		}
 	}
 }
 
-func TestNewRevocationRefuses(t *testing.T) {
+func TestNewRevocationRejectsInvalidRequests(t *testing.T) {
 	t.Parallel()
 	for name, r := range map[string]keyring.RevocationRequest{
 		"no kind":              {Value: "x"},
@@ -66,7 +66,7 @@ func TestNewRevocationRefuses(t *testing.T) {
 	}
 }
 
-func TestABlockOutlivesALaterRevocation(t *testing.T) {
+func TestBlockSurvivesLaterRevocation(t *testing.T) {
 	t.Parallel()
 	plain := keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/a", ExpiresAt: now, Reason: "new"}
 	block := keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/a", Block: true}

@@ -32,7 +32,7 @@ func scheduled(t testing.TB, rotator keyring.Node) keyring.Key {
 // rotatorNode returns an active node to use as a key's rotator.
 func rotatorNode(t testing.TB) keyring.Node {
 	t.Helper()
-	return in(enrolled(t, issued(t, nil), "rotator"), keyring.NodeActive)
+	return withNodeState(enrolled(t, issued(t, nil), "rotator"), keyring.NodeActive)
 }
 
 func proposed(t testing.TB, k keyring.Key, by keyring.Node, name string, at time.Time) keyring.Key {
@@ -48,7 +48,7 @@ func proposed(t testing.TB, k keyring.Key, by keyring.Node, name string, at time
 func TestScheduleKey(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
-	gone := in(n, keyring.NodeRevoked)
+	revokedNode := withNodeState(n, keyring.NodeRevoked)
 	plain := issued(t, nil)
 	retired := plain
 	retired.State, retired.Successor = keyring.KeyRetired, "next"
@@ -72,7 +72,7 @@ func TestScheduleKey(t *testing.T) {
 		"grace alone": {plain, keyring.Schedule{Grace: day}, nil, fault.Invalid, "rotate_every"},
 		"by another": {plain, keyring.Schedule{Every: week, Rotator: "n-other"}, &n, fault.Invalid,
 			"rotator"},
-		"by a revoked node": {plain, keyring.Schedule{Every: week, Rotator: gone.ID}, &gone, fault.Conflict,
+		"by a revoked node": {plain, keyring.Schedule{Every: week, Rotator: revokedNode.ID}, &revokedNode, fault.Conflict,
 			"revoked"},
 		"of a succeeded key": {retired, keyring.Schedule{Every: week, Rotator: n.ID}, &n, fault.Conflict,
 			"retired"},
@@ -94,7 +94,7 @@ func TestScheduleKey(t *testing.T) {
 		t.Errorf("removing the schedule: error %v, key %+v; want no schedule, no rotator and no rotation request", err, off)
 	}
 
-	other := in(enrolled(t, plain, "other"), keyring.NodeActive)
+	other := withNodeState(enrolled(t, plain, "other"), keyring.NodeActive)
 	moved, err := keyring.ScheduleKey(k, keyring.Schedule{Every: week, Rotator: other.ID}, &other)
 	if err != nil || moved.RotateRequested {
 		t.Errorf("changing the rotator: error %v, RotateRequested = %v; want false, because the request was for the previous rotator",
@@ -105,7 +105,7 @@ func TestScheduleKey(t *testing.T) {
 func TestRotationDue(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
-	asked := func(k keyring.Key) keyring.Key {
+	withRotationRequested := func(k keyring.Key) keyring.Key {
 		k, err := keyring.RequestKeyRotation(k)
 		if err != nil {
 			t.Fatal(err)
@@ -124,7 +124,7 @@ func TestRotationDue(t *testing.T) {
 		"no schedule":                 {issued(t, nil), now.Add(3 * week), false},
 		"too early":                   {scheduled(t, n), now.Add(week - time.Second), false},
 		"after its period":            {scheduled(t, n), now.Add(week), true},
-		"asked for":                   {asked(scheduled(t, n)), now, true},
+		"asked for":                   {withRotationRequested(scheduled(t, n)), now, true},
 		"exhausted, too early":        {state(scheduled(t, n), keyring.KeyExhausted), now, false},
 		"exhausted, after its period": {state(scheduled(t, n), keyring.KeyExhausted), now.Add(week), true},
 		"expired while the mesh was off": {state(scheduled(t, n), keyring.KeyExpired), now.Add(10 * week),
@@ -133,7 +133,7 @@ func TestRotationDue(t *testing.T) {
 			false},
 		"retiring": {state(scheduled(t, n), keyring.KeyRetiring), now.Add(2 * week),
 			false},
-		"revoked": {state(asked(scheduled(t, n)), keyring.KeyRevoked), now.Add(2 * week),
+		"revoked": {state(withRotationRequested(scheduled(t, n)), keyring.KeyRevoked), now.Add(2 * week),
 			false},
 		"long before it expires":             {short, now.Add(day), false},
 		"when a quarter of its life is left": {short, now.Add(36 * time.Hour), true},
@@ -150,7 +150,7 @@ func TestRotationDue(t *testing.T) {
 }
 
 // A compromised rotator could propose successors endlessly without completing any rotation.
-func TestProposalsForAKeyAreBounded(t *testing.T) {
+func TestSuccessorProposalsPerKeyAreLimited(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	k := scheduled(t, n)
@@ -179,7 +179,7 @@ func TestTwoPhaseRotation(t *testing.T) {
 		t.Fatalf("proposal = %+v, want an unused proposed successor with its predecessor's name, MaxUses and rotator", next)
 	}
 
-	_, err := keyring.AdmitJoin(next, facts(func(f *keyring.JoinFacts) { f.Now = at }))
+	_, err := keyring.AdmitJoin(next, joinFacts(func(f *keyring.JoinFacts) { f.Now = at }))
 	wantRefusal(t, err, fault.Unavailable, "becomes active in a moment")
 	_, err = keyring.ActivateKey(next, at)
 	wantRefusal(t, err, fault.Conflict, "activate")
@@ -210,7 +210,7 @@ func TestTwoPhaseRotation(t *testing.T) {
 	if keyring.RotationDue(after, later.Add(week-time.Second)) || !keyring.RotationDue(after, later.Add(week)) {
 		t.Error("the successor is not due for rotation exactly one week after it became active")
 	}
-	if _, err := keyring.AdmitJoin(after, facts(func(f *keyring.JoinFacts) { f.Now = later })); err != nil {
+	if _, err := keyring.AdmitJoin(after, joinFacts(func(f *keyring.JoinFacts) { f.Now = later })); err != nil {
 		t.Errorf("join with the successor: %v", err)
 	}
 
@@ -228,7 +228,7 @@ func TestProposeSuccessorAuthorization(t *testing.T) {
 	at := now.Add(week)
 	open := proposed(t, k, n, "open", at)
 	state := func(s keyring.KeyState) keyring.Key { k := k; k.State = s; return k }
-	other := in(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)
+	other := withNodeState(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)
 
 	for name, tc := range map[string]struct {
 		key      keyring.Key
@@ -237,7 +237,7 @@ func TestProposeSuccessorAuthorization(t *testing.T) {
 		wantText string
 	}{
 		"another node": {k, keyring.ProposalRequest{By: other, Now: at}, fault.Denied, "not its rotator"},
-		"a quarantined node": {k, keyring.ProposalRequest{By: in(n, keyring.NodeQuarantined), Now: at},
+		"a quarantined node": {k, keyring.ProposalRequest{By: withNodeState(n, keyring.NodeQuarantined), Now: at},
 			fault.Denied, "quarantined"},
 		"without a schedule": {issued(t, nil), keyring.ProposalRequest{By: keyring.Node{State: keyring.NodeActive},
 			Now: at}, fault.Denied, "not its rotator"},
@@ -296,15 +296,15 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 	k := scheduled(t, n)
 	at := now.Add(week)
 	next := proposed(t, k, n, "next", at)
-	other := in(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)
+	other := withNodeState(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)
 	state := func(k keyring.Key, s keyring.KeyState) keyring.Key { k.State = s; return k }
-	operators, _, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("operator's"),
+	rotatedByOperator, _, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("operator's"),
 		Grace: day, Now: at})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	off, _ := keyring.ScheduleKey(k, keyring.Schedule{}, nil)
+	unscheduled, _ := keyring.ScheduleKey(k, keyring.Schedule{}, nil)
 	handedOver, _ := keyring.ScheduleKey(k, keyring.Schedule{Every: week, Rotator: other.ID}, &other)
 	foreign := next
 	foreign.Predecessor = "somebody"
@@ -318,11 +318,11 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 		wantText       string
 	}{
 		"another node":             {k, next, other, fault.Denied, "not its rotator"},
-		"a revoked node":           {k, next, in(n, keyring.NodeRevoked), fault.Denied, "revoked"},
+		"a revoked node":           {k, next, withNodeState(n, keyring.NodeRevoked), fault.Denied, "revoked"},
 		"revoked meanwhile":        {state(k, keyring.KeyRevoked), next, n, fault.Conflict, "revoked"},
 		"suspended meanwhile":      {state(k, keyring.KeySuspended), next, n, fault.Conflict, "suspended"},
-		"rotated meanwhile":        {operators, next, n, fault.Conflict, "retiring"},
-		"schedule off meanwhile":   {off, next, n, fault.Denied, "not its rotator"},
+		"rotated meanwhile":        {rotatedByOperator, next, n, fault.Conflict, "retiring"},
+		"schedule off meanwhile":   {unscheduled, next, n, fault.Denied, "not its rotator"},
 		"handed over: the old one": {handedOver, next, n, fault.Denied, "not its rotator"},
 		"handed over: the new one": {handedOver, next, other, fault.Denied, "proposed it"},
 		"a replaced proposal":      {k, state(next, keyring.KeyRevoked), n, fault.Conflict, "revoked"},
@@ -346,8 +346,8 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 	}{
 		"as it was": {&k, false}, "suspended": {ptr(state(k, keyring.KeySuspended)), false},
 		"expired": {ptr(state(k, keyring.KeyExpired)), false},
-		"gone":    {nil, true}, "revoked": {ptr(state(k, keyring.KeyRevoked)), true}, "rotated": {&operators, true},
-		"off": {&off, true}, "handed over": {&handedOver, true},
+		"gone":    {nil, true}, "revoked": {ptr(state(k, keyring.KeyRevoked)), true}, "rotated": {&rotatedByOperator, true},
+		"off": {&unscheduled, true}, "handed over": {&handedOver, true},
 	} {
 		swept, changed := keyring.SweepProposal(next, tc.predecessor, at)
 		if changed != tc.closes || (swept.State == keyring.KeyRevoked) != tc.closes ||
@@ -362,7 +362,7 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 	}
 }
 
-func TestAnOperatorsRotationInheritsTheSchedule(t *testing.T) {
+func TestManualRotationInheritsSchedule(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	k, err := keyring.RequestKeyRotation(scheduled(t, n))
@@ -384,7 +384,7 @@ func TestAnOperatorsRotationInheritsTheSchedule(t *testing.T) {
 // key stays revoked.
 func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
-	nodes := []keyring.Node{rotatorNode(t), in(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)}
+	nodes := []keyring.Node{rotatorNode(t), withNodeState(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)}
 	rapid.Check(t, func(rt *rapid.T) {
 		at, made := now, 0
 		keys := map[string]keyring.Key{}
@@ -404,14 +404,14 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 		pick := func(rt *rapid.T) keyring.Key { return keys[rapid.SampledFrom(order).Draw(rt, "key")] }
 		node := func(rt *rapid.T) keyring.Node { return rapid.SampledFrom(nodes).Draw(rt, "node") }
 		fresh := func() []byte { made++; return public(fmt.Sprint("made ", made)) }
-		one := func(do func(rt *rapid.T, k keyring.Key) (keyring.Key, error)) func(*rapid.T) {
+		onRandomKey := func(do func(rt *rapid.T, k keyring.Key) (keyring.Key, error)) func(*rapid.T) {
 			return func(rt *rapid.T) {
 				if after, err := do(rt, pick(rt)); err == nil {
 					put(after)
 				}
 			}
 		}
-		open := func(id string) *keyring.Key {
+		openProposal := func(id string) *keyring.Key {
 			for _, k := range keys {
 				if k.Predecessor == id && k.Proposed() {
 					return &k
@@ -428,7 +428,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 			"propose": func(rt *rapid.T) {
 				k := pick(rt)
 				next, replaced, err := keyring.ProposeSuccessor(k,
-					keyring.ProposalRequest{SuccessorPublicKey: fresh(), By: node(rt), Open: open(k.ID), Now: at})
+					keyring.ProposalRequest{SuccessorPublicKey: fresh(), By: node(rt), Open: openProposal(k.ID), Now: at})
 				if err != nil {
 					return
 				}
@@ -439,7 +439,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 			},
 			"complete": func(rt *rapid.T) {
 				k, next := pick(rt), pick(rt)
-				if p := open(k.ID); p != nil && rapid.Bool().Draw(rt, "its own") {
+				if p := openProposal(k.ID); p != nil && rapid.Bool().Draw(rt, "its own") {
 					next = *p
 				}
 				if before, after, err := keyring.CompleteRotation(k,
@@ -453,37 +453,37 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 					put(before, after)
 				}
 			},
-			"schedule": one(func(rt *rapid.T, k keyring.Key) (keyring.Key, error) {
+			"schedule": onRandomKey(func(rt *rapid.T, k keyring.Key) (keyring.Key, error) {
 				n := node(rt)
 				return keyring.ScheduleKey(k, keyring.Schedule{Every: week, Grace: day, Rotator: n.ID}, &n)
 			}),
-			"off": one(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
+			"off": onRandomKey(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
 				return keyring.ScheduleKey(k, keyring.Schedule{}, nil)
 			}),
-			"request": one(func(_ *rapid.T,
+			"request": onRandomKey(func(_ *rapid.T,
 				k keyring.Key) (keyring.Key, error) {
 				return keyring.RequestKeyRotation(k)
 			}),
-			"activate": one(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
+			"activate": onRandomKey(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
 				return keyring.ActivateKey(k,
 					at)
 			}),
-			"suspend": one(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) { return keyring.SuspendKey(k, "") }),
-			"resume": one(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
+			"suspend": onRandomKey(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) { return keyring.SuspendKey(k, "") }),
+			"resume": onRandomKey(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
 				var before *keyring.Key
 				if p, ok := keys[k.Predecessor]; ok {
 					before = &p
 				}
 				return keyring.ResumeKey(k, before, at)
 			}),
-			"join": one(func(rt *rapid.T, k keyring.Key) (keyring.Key, error) {
-				after, err := keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now = at }))
+			"join": onRandomKey(func(rt *rapid.T, k keyring.Key) (keyring.Key, error) {
+				after, err := keyring.AdmitJoin(k, joinFacts(func(f *keyring.JoinFacts) { f.Now = at }))
 				if err == nil && k.Proposed() {
 					rt.Fatal("a proposed key admitted a node, want the join rejected")
 				}
 				return after, err
 			}),
-			"revoke": one(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
+			"revoke": onRandomKey(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
 				after, _, err := keyring.RevokeKey(k, nil, keyring.RevokeRequest{Cascade: keyring.CascadeKeep, Now: at})
 				return after, err
 			}),

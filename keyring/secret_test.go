@@ -51,7 +51,7 @@ func TestSecretMatchesProtocolVector(t *testing.T) {
 	}
 }
 
-func TestParseSecretNamesTheRule(t *testing.T) {
+func TestParseSecretReportsSpecificFormatError(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		in   string
@@ -67,12 +67,12 @@ func TestParseSecretNamesTheRule(t *testing.T) {
 		"foreign character":      {strings.Replace(vector, "xQ7", "x-7", 1), keyring.ErrKeyAlphabet},
 		"one character mistyped": {strings.Replace(vector, "xQ7", "xQ8", 1), keyring.ErrKeyChecksum},
 		"checksum mistyped":      {vector[:len(vector)-1] + "m", keyring.ErrKeyChecksum},
-		"overflow":               {resum(vector[:22] + strings.Repeat("z", 90)), keyring.ErrKeyOverflow},
-		"another id": {resum("iapk_" + strings.Repeat("a", 16) + vector[21:112]),
+		"overflow":               {withChecksum(vector[:22] + strings.Repeat("z", 90)), keyring.ErrKeyOverflow},
+		"another id": {withChecksum("iapk_" + strings.Repeat("a", 16) + vector[21:112]),
 			keyring.ErrKeyMismatch},
-		"version 2": {resum(vector[:22] + body(2, 0)), keyring.ErrKeyVersion},
-		"version 0": {resum(vector[:22] + body(0, 0)), keyring.ErrKeyVersion},
-		"flags":     {resum(vector[:22] + body(1, 0x80)), keyring.ErrKeyFlags},
+		"version 2": {withChecksum(vector[:22] + encodedKeyBody(2, 0)), keyring.ErrKeyVersion},
+		"version 0": {withChecksum(vector[:22] + encodedKeyBody(0, 0)), keyring.ErrKeyVersion},
+		"flags":     {withChecksum(vector[:22] + encodedKeyBody(1, 0x80)), keyring.ErrKeyFlags},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -145,7 +145,7 @@ func FuzzParseSecret(f *testing.F) {
 	f.Add(vector)
 	f.Add(vector + "\n")
 	f.Add(strings.Repeat("z", 118))
-	f.Add(resum(vector[:22] + body(1, 1)))
+	f.Add(withChecksum(vector[:22] + encodedKeyBody(1, 1)))
 	f.Add("iapk_")
 
 	f.Fuzz(func(t *testing.T, in string) {

@@ -55,7 +55,7 @@ func inState(k keyring.SigningKey, s keyring.SigningState) keyring.SigningKey {
 
 func TestFirstSessionKeyIsActiveImmediately(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	k := announced(t, n, "s1", nil)
 
 	want := keyring.SigningKey{
@@ -69,10 +69,10 @@ func TestFirstSessionKeyIsActiveImmediately(t *testing.T) {
 	}
 }
 
-func TestALaterSessionKeyIsAnnouncedFirst(t *testing.T) {
+func TestLaterSessionKeyStartsAsAnnounced(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
-	other := in(enrolled(t, issued(t, nil), "b"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	other := withNodeState(enrolled(t, issued(t, nil), "b"), keyring.NodeActive)
 	first := announced(t, n, "s1", nil)
 
 	second := announced(t, n, "s2", byKID(first, announced(t, other, "o1", nil)))
@@ -101,15 +101,15 @@ func TestALaterSessionKeyIsAnnouncedFirst(t *testing.T) {
 
 func TestAnnounceSessionKeyAuthorization(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	for name, tc := range map[string]struct {
 		node keyring.Node
 		pub  []byte
 		kind fault.Kind
 	}{
 		"no key":           {n, nil, fault.Invalid},
-		"a quarantined":    {in(n, keyring.NodeQuarantined), public("s"), fault.Denied},
-		"a node that left": {in(n, keyring.NodeLeft), public("s"), fault.Denied},
+		"a quarantined":    {withNodeState(n, keyring.NodeQuarantined), public("s"), fault.Denied},
+		"a node that left": {withNodeState(n, keyring.NodeLeft), public("s"), fault.Denied},
 		"a control node":   {enrolled(t, issued(t, nil), "c", keyring.RoleControl), public("s"), fault.Denied},
 		"half a key":       {n, public("s")[:16], fault.Invalid},
 	} {
@@ -169,8 +169,8 @@ func ed25519SPKI(t testing.TB) []byte {
 
 func TestPromotionLeavesOneActiveKey(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
-	other := announced(t, in(enrolled(t, issued(t, nil), "b"), keyring.NodeActive), "o1", nil)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	other := announced(t, withNodeState(enrolled(t, issued(t, nil), "b"), keyring.NodeActive), "o1", nil)
 	first := announced(t, n, "s1", nil)
 	first.RotateRequested = true
 	second := announced(t, n, "s2", byKID(first))

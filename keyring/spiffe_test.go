@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func named(t testing.TB, uris ...string) *x509.Certificate {
+func certWithURIs(t testing.TB, uris ...string) *x509.Certificate {
 	t.Helper()
 	cert := &x509.Certificate{}
 	for _, raw := range uris {
@@ -34,7 +34,7 @@ func TestParseID(t *testing.T) {
 			Node: "n-1"},
 		"spiffe://mesh.example/admin/ana": {TrustDomain: domain, Kind: keyring.KindAdmin, Name: "ana"},
 	} {
-		got, err := keyring.ParseID(named(t, uri))
+		got, err := keyring.ParseID(certWithURIs(t, uri))
 		if diff := cmp.Diff(want, got); err != nil || diff != "" || got.String() != uri {
 			t.Errorf("ParseID(%s): diff (-want +got) %s, error %v, String() = %s; want the ID to match and round-trip",
 				uri, diff, err, got)
@@ -42,34 +42,34 @@ func TestParseID(t *testing.T) {
 	}
 }
 
-func TestParseIDRefuses(t *testing.T) {
+func TestParseIDRejectsMalformedIDs(t *testing.T) {
 	t.Parallel()
 	for name, cert := range map[string]*x509.Certificate{
 		"no certificate": nil,
-		"no URI":         named(t),
-		"two URIs": named(t, "spiffe://mesh.example/admin/ana",
+		"no URI":         certWithURIs(t),
+		"two URIs": certWithURIs(t, "spiffe://mesh.example/admin/ana",
 			"spiffe://mesh.example/control/eu-west/n-1"),
-		"another scheme":         named(t, "https://mesh.example/admin/ana"),
-		"no path":                named(t, "spiffe://mesh.example"),
-		"no trust domain":        named(t, "spiffe:///admin/ana"),
-		"another kind":           named(t, "spiffe://mesh.example/root/ana"),
-		"a kind in capitals":     named(t, "spiffe://mesh.example/Admin/ana"),
-		"an admin with more":     named(t, "spiffe://mesh.example/admin/ana/x"),
-		"a node with less":       named(t, "spiffe://mesh.example/node/n-1"),
-		"a node with more":       named(t, "spiffe://mesh.example/node/eu-west/n-1/x"),
-		"an empty segment":       named(t, "spiffe://mesh.example/node//n-1"),
-		"a path that climbs":     named(t, "spiffe://mesh.example/node/../n-1"),
-		"an escaped slash":       named(t, "spiffe://mesh.example/admin/a%2fb"),
-		"a trailing slash":       named(t, "spiffe://mesh.example/admin/ana/"),
-		"a query":                named(t, "spiffe://mesh.example/admin/ana?x"),
-		"a fragment":             named(t, "spiffe://mesh.example/admin/ana#x"),
-		"a port":                 named(t, "spiffe://mesh.example:1/admin/ana"),
-		"a user":                 named(t, "spiffe://u@mesh.example/admin/ana"),
-		"a node in capitals":     named(t, "spiffe://mesh.example/node/eu-west/N-1"),
-		"a region with a dot":    named(t, "spiffe://mesh.example/node/eu.west/n-1"),
-		"a name far too long":    named(t, "spiffe://mesh.example/admin/"+strings.Repeat("a", 64)),
-		"an ID far too long":     named(t, "spiffe://mesh.example/admin/"+strings.Repeat("a", 4096)),
-		"capitals in the domain": named(t, "spiffe://MESH.example/admin/ana"),
+		"another scheme":         certWithURIs(t, "https://mesh.example/admin/ana"),
+		"no path":                certWithURIs(t, "spiffe://mesh.example"),
+		"no trust domain":        certWithURIs(t, "spiffe:///admin/ana"),
+		"another kind":           certWithURIs(t, "spiffe://mesh.example/root/ana"),
+		"a kind in capitals":     certWithURIs(t, "spiffe://mesh.example/Admin/ana"),
+		"an admin with more":     certWithURIs(t, "spiffe://mesh.example/admin/ana/x"),
+		"a node with less":       certWithURIs(t, "spiffe://mesh.example/node/n-1"),
+		"a node with more":       certWithURIs(t, "spiffe://mesh.example/node/eu-west/n-1/x"),
+		"an empty segment":       certWithURIs(t, "spiffe://mesh.example/node//n-1"),
+		"a path that climbs":     certWithURIs(t, "spiffe://mesh.example/node/../n-1"),
+		"an escaped slash":       certWithURIs(t, "spiffe://mesh.example/admin/a%2fb"),
+		"a trailing slash":       certWithURIs(t, "spiffe://mesh.example/admin/ana/"),
+		"a query":                certWithURIs(t, "spiffe://mesh.example/admin/ana?x"),
+		"a fragment":             certWithURIs(t, "spiffe://mesh.example/admin/ana#x"),
+		"a port":                 certWithURIs(t, "spiffe://mesh.example:1/admin/ana"),
+		"a user":                 certWithURIs(t, "spiffe://u@mesh.example/admin/ana"),
+		"a node in capitals":     certWithURIs(t, "spiffe://mesh.example/node/eu-west/N-1"),
+		"a region with a dot":    certWithURIs(t, "spiffe://mesh.example/node/eu.west/n-1"),
+		"a name far too long":    certWithURIs(t, "spiffe://mesh.example/admin/"+strings.Repeat("a", 64)),
+		"an ID far too long":     certWithURIs(t, "spiffe://mesh.example/admin/"+strings.Repeat("a", 4096)),
+		"capitals in the domain": certWithURIs(t, "spiffe://MESH.example/admin/ana"),
 	} {
 		if id, err := keyring.ParseID(cert); !fault.Is(err, fault.Unauthenticated) {
 			t.Errorf("%s: ParseID = %v, %v; want Unauthenticated", name, id, err)

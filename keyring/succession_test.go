@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestCertificatesFromOtherHistories(t *testing.T) {
+func TestVerifyNodeCertificatesAcrossCARotations(t *testing.T) {
 	t.Parallel()
 	as, other := newAuthorities(t), newAuthorities(t)
 	type presented struct {

@@ -46,7 +46,7 @@ func TestInvalidTokenRulesAreRejected(t *testing.T) {
 		return func(r *keyring.KeyRequest) { r.Token.Claims = map[string][]string{name: values} }
 	}
 
-	for says, change := range map[string]func(*keyring.KeyRequest){
+	for wantText, change := range map[string]func(*keyring.KeyRequest){
 		"applies only to node keys": func(r *keyring.KeyRequest) { r.Service, r.Grants, r.MaxUses = "ci", nil, nil },
 		"must be an https URL":      func(r *keyring.KeyRequest) { r.Token.Issuer = "http://issuer.test" },
 		"audience: must be":         func(r *keyring.KeyRequest) { r.Token = r.Token.For("other", "mesh.test") },
@@ -61,8 +61,8 @@ func TestInvalidTokenRulesAreRejected(t *testing.T) {
 	} {
 		_, r := requestWithToken(t)
 		change(&r)
-		if _, err := keyring.IssueKey(r); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), says) {
-			t.Errorf("IssueKey returned error %v, want Invalid containing %q", err, says)
+		if _, err := keyring.IssueKey(r); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), wantText) {
+			t.Errorf("IssueKey returned error %v, want Invalid containing %q", err, wantText)
 		}
 	}
 }

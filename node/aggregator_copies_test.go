@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestAnOldViewTakesNoAggregatorForLeft(t *testing.T) {
+func TestStaleViewDoesNotMarkUnknownAggregatorAsLeft(t *testing.T) {
 	t.Parallel()
 	aggregator := []keyring.Role{keyring.RoleAggregator}
 	proxy := &keyring.Node{State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleProxy}}

@@ -11,7 +11,7 @@ import (
 
 // A new control node can ship its log before the aggregator has the restored state. If the aggregator
 // checked the records against the node's placeholder, they would look like forged proxy records.
-func TestAggregatorDoesNotJudgeRecordsByPlaceholder(t *testing.T) {
+func TestAggregatorDoesNotVerifyRecordsAgainstPlaceholderNode(t *testing.T) {
 	t.Parallel()
 	change := oneChange{Revision: store.Revision{Epoch: 1, Index: 7}, Reset: true,
 		Entries: []store.Entry{state.PutMesh(keyring.Mesh{ID: "m-1"}),

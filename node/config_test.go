@@ -27,7 +27,7 @@ audit: {max_bytes: 1073741824}
 log: {level: debug, format: json}
 `
 
-func TestConfigReadsAndHolds(t *testing.T) {
+func TestReadConfigParsesValuesAndAppliesDefaults(t *testing.T) {
 	t.Parallel()
 	c, err := node.ReadConfig("node.yaml", strings.NewReader(goodConfig))
 	if err != nil {
@@ -68,7 +68,7 @@ func TestConfigIsDecodedStrictly(t *testing.T) {
 	}
 }
 
-func TestEveryFieldOfTheConfigHasItsRule(t *testing.T) {
+func TestValidateRejectsEachInvalidConfigField(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ from, to, want string }{
 		{"name: eu-west-1", "name: EU", "name"},
@@ -165,7 +165,7 @@ func TestEveryFieldOfTheConfigHasItsRule(t *testing.T) {
 	}
 }
 
-func TestCredentials(t *testing.T) {
+func TestCredentialReadsOnlySafeSources(t *testing.T) {
 	dir := t.TempDir()
 	write := func(name, content string, mode os.FileMode) string {
 		path := filepath.Join(dir, name)

@@ -13,7 +13,7 @@ import (
 
 const pastedKey = "MC4CAQAwBQYDK2VwBCIEIHk7u/3mZq0Rb1xTnE9vWd+LpA4sYc2JgF8hXe5oKiUt"
 
-func TestConfigRefusesSecretInPlaceOfItsLocation(t *testing.T) {
+func TestReadConfigRejectsSecretGivenInsteadOfPath(t *testing.T) {
 	t.Parallel()
 	pem := strconv.Quote("-----BEGIN PRIVATE KEY-----\n" + pastedKey + "\n-----END PRIVATE KEY-----\n")
 
@@ -43,7 +43,7 @@ func TestConfigRefusesSecretInPlaceOfItsLocation(t *testing.T) {
 }
 
 // Flags and environment variables change a configuration after it was read.
-func TestValidateRefusesSecretInPlaceOfItsPath(t *testing.T) {
+func TestValidateRejectsSecretGivenInsteadOfPath(t *testing.T) {
 	t.Parallel()
 	c := node.DefaultConfig()
 	c.Join.Token.File = pastedKey

@@ -50,7 +50,7 @@ func TestLogOfDeletedHealthyNodeVerifies(t *testing.T) {
 	}
 }
 
-func TestDeletedProxyShipsTheRecordsOfItsShutdown(t *testing.T) {
+func TestDeletedProxyShipsShutdownRecords(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

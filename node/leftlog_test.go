@@ -25,7 +25,7 @@ func deletedWithRecords(mesh *nodetest.Mesh, name string) (proxy *nodetest.Regio
 	return proxy, id
 }
 
-func TestLeaveUploadsAndClosesTheLogOfADeletedNode(t *testing.T) {
+func TestLeaveUploadsAndClosesDeletedNodeLog(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

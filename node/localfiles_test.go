@@ -60,7 +60,7 @@ func walkFields(v reflect.Value, path string, visit func(path string, field refl
 }
 
 // isCertificateField reports whether the last name in a field path suggests certificates.
-func needsCase(path string) bool {
+func isCertificateField(path string) bool {
 	name := strings.TrimSuffix(path[strings.LastIndex(path, ".")+1:], "[0]")
 	return mayHoldCertificates.MatchString(name)
 }
@@ -82,7 +82,7 @@ func TestEveryCertificateFieldGetsAWarning(t *testing.T) {
 
 	checked := 0
 	check := func(owner, path string, field reflect.Value, value string, warnings func() []string) {
-		if !needsCase(path) {
+		if !isCertificateField(path) {
 			return
 		}
 		if exempt[owner+" "+path] != "" {

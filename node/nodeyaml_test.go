@@ -25,7 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestCheckReadsTheFilesOfTheBucket(t *testing.T) {
+func TestCheckReadsBucketCredentialAndCAFiles(t *testing.T) {
 	t.Parallel()
 	key := node.Credential{File: buckettest.File(t, "key")}
 	var c node.Config
@@ -65,7 +65,7 @@ func TestDialOutExcludesListenersAndOtherRoles(t *testing.T) {
 	}
 }
 
-func TestEntranceInNodeYAML(t *testing.T) {
+func TestValidateChecksEntranceAddress(t *testing.T) {
 	t.Parallel()
 	for more, want := range map[string]string{
 		"dial_out: true\nentrance: sites.example.com":         "",
@@ -86,7 +86,7 @@ func TestEntranceInNodeYAML(t *testing.T) {
 	}
 }
 
-func TestEntranceInSettings(t *testing.T) {
+func TestParseSettingsChecksEntranceAddress(t *testing.T) {
 	t.Parallel()
 	for name, valid := range map[string]bool{"sites.example.com": true, "sites.example.com:443": true,
 		"https://sites.example.com": false, "0.0.0.0:443": false} {
@@ -98,7 +98,7 @@ func TestEntranceInSettings(t *testing.T) {
 	}
 }
 
-func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
+func TestConfigAllowsOnlyNonSecretKeyInline(t *testing.T) {
 	t.Parallel()
 	secret, err := keyring.GenerateKey([32]byte{}, nil)
 	if err != nil {
@@ -106,7 +106,7 @@ func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
 	}
 	public := secret.AsPublic().String()
 
-	for yaml, says := range map[string]string{
+	for yaml, wantText := range map[string]string{
 		"join: {key: {text: " + public + "}, token: {file: t}}":                      "",
 		"join: {key: {text: " + secret.String() + "}}":                               "begins with iapj_",
 		"join: {key: {text: " + public + ", file: k}}":                               "exactly one of text",
@@ -119,14 +119,14 @@ func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
 			err = c.Validate()
 		}
 
-		if got := fmt.Sprint(err); (err == nil) != (says == "") || !strings.Contains(got, says) ||
+		if got := fmt.Sprint(err); (err == nil) != (wantText == "") || !strings.Contains(got, wantText) ||
 			strings.Contains(got, secret.String()) {
-			t.Errorf("config %s: got error %v, want %q (empty means no error) without the secret", yaml, err, says)
+			t.Errorf("config %s: got error %v, want %q (empty means no error) without the secret", yaml, err, wantText)
 		}
 	}
 }
 
-func TestAFailureToGetATokenQuotesNothing(t *testing.T) {
+func TestJoinTokenErrorsDoNotLeakToken(t *testing.T) {
 	t.Parallel()
 	const token = "eyJoZWFk.cGF5bG9hZA.c2lnbmF0dXJl"
 	file := filepath.Join(t.TempDir(), "token")
@@ -141,20 +141,20 @@ func TestAFailureToGetATokenQuotesNothing(t *testing.T) {
 		}
 	}
 
-	for says, from := range map[string]node.JoinToken{
+	for wantText, from := range map[string]node.JoinToken{
 		"no such file":                {File: file + "2"},
 		"exit status 3":               sh("cat $0; cat $0 >&2; exit 3"),
 		"not a single JSON Web Token": sh("echo token: $(cat $0)"),
 		"more than 8192 bytes":        sh("cat $0; printf %09000d 0"),
 	} {
 		_, err := from.Read(t.Context())
-		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "cGF5") {
-			t.Errorf("Read returned error %v, want Unavailable containing %q and no part of the token", err, says)
+		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), wantText) || strings.Contains(err.Error(), "cGF5") {
+			t.Errorf("Read returned error %v, want Unavailable containing %q and no part of the token", err, wantText)
 		}
 	}
 }
 
-func TestFilesFromWindows(t *testing.T) {
+func TestFilesWithBOMOrUTF16AreAccepted(t *testing.T) {
 	t.Parallel()
 	public, private, _ := ed25519.GenerateKey(nil)
 	template := &x509.Certificate{DNSNames: []string{"a.example.com"}}
@@ -212,7 +212,7 @@ func TestFilesFromWindows(t *testing.T) {
 	}
 }
 
-func TestUnitsInNodeYAML(t *testing.T) {
+func TestConfigParsesSizeAndDurationUnits(t *testing.T) {
 	t.Parallel()
 	c, err := node.ReadConfig("f", strings.NewReader(
 		"name: n\naudit: {segment_bytes: 64MiB, max_bytes: 1GiB, keep_bytes: 100GB, keep: 90d}\n"))

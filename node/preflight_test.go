@@ -29,7 +29,7 @@ func wrongValues(kind reflect.Kind) []any {
 
 // forEachWrongValue sets each field below v to each wrong value in turn, and calls try while the value is
 // set.
-func spoil(v reflect.Value, path string, try func(change string)) {
+func forEachWrongValue(v reflect.Value, path string, try func(change string)) {
 	was := reflect.ValueOf(v.Interface())
 	defer v.Set(was)
 
@@ -37,14 +37,14 @@ func spoil(v reflect.Value, path string, try func(change string)) {
 	case reflect.Struct:
 		for i := range v.NumField() {
 			if field := v.Type().Field(i); field.IsExported() {
-				spoil(v.Field(i), path+"."+field.Name, try)
+				forEachWrongValue(v.Field(i), path+"."+field.Name, try)
 			}
 		}
 	case reflect.Slice:
 		if v.Len() == 0 {
 			v.Set(reflect.MakeSlice(v.Type(), 1, 1))
 		}
-		spoil(v.Index(0), path+"[0]", try)
+		forEachWrongValue(v.Index(0), path+"[0]", try)
 	default:
 		for _, value := range wrongValues(v.Kind()) {
 			if wrong := reflect.ValueOf(value).Convert(v.Type()); !wrong.Equal(was) {
@@ -57,7 +57,7 @@ func spoil(v reflect.Value, path string, try func(change string)) {
 
 // If a component rejected a value that Preflight accepts, the check command would report success and the
 // restart would then fail.
-func TestNoPartRefusesWhatPreflightAccepts(t *testing.T) {
+func TestComponentsAcceptEveryConfigThatPreflightAccepts(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -82,7 +82,7 @@ func TestNoPartRefusesWhatPreflightAccepts(t *testing.T) {
 		}
 	}
 
-	spoil(reflect.ValueOf(&c).Elem(), "", try)
+	forEachWrongValue(reflect.ValueOf(&c).Elem(), "", try)
 	if accepted == 0 {
 		t.Errorf("Preflight accepted no variation of the config, want at least one; on the original it returns %v",
 			c.Preflight(false))

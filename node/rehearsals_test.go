@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-func TestOnlyAJoinKeyAtItsSourceIsChecked(t *testing.T) {
+func TestSelfCheckRereadsJoinKeyOnlyFromOriginalSource(t *testing.T) {
 	const key = "the key"
 	credentials, file := t.TempDir(), filepath.Join(t.TempDir(), "join.key")
 	copied := filepath.Join(credentials, "join-key")

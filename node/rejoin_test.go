@@ -20,7 +20,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
+func TestAutoRemovedProxyRejoinsAndUploadsAuditLog(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -30,13 +30,13 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 		r.LeaveAfter = durationpb.New(keyring.MinLeaveAfter)
 	})
 	fleet := nodetest.NodeOptions{Key: key, Region: "eu-west"}
-	peer, told, unsent := mesh.AddNodeWith("peer", fleet), mesh.AddNodeWith("told", fleet),
+	peer, notified, unsent := mesh.AddNodeWith("peer", fleet), mesh.AddNodeWith("told", fleet),
 		mesh.AddNodeWith("unsent", fleet)
-	former := map[*nodetest.Region]string{told: told.NodeID(), unsent: unsent.NodeID()}
+	formerIDs := map[*nodetest.Region]string{notified: notified.NodeID(), unsent: unsent.NodeID()}
 	ana := control.SignIn("ana@example.com")
 
 	mesh.Eventually("the aggregator has stored the proxy's whole audit log", func() bool {
-		end := told.Node().AuditLogEnd
+		end := notified.Node().AuditLogEnd
 		return end.GetSize() > 0 && end.Stored == end.Size
 	})
 
@@ -52,34 +52,34 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 		t.Fatalf("change after two proxies left = %v, want 2 unconfirmed nodes and a successful rollout", change)
 	}
 
-	if proof := scenario.ProveLog(t, mesh, former[told]); !proof.OK || proof.Complete {
+	if proof := scenario.ProveLog(t, mesh, formerIDs[notified]); !proof.OK || proof.Complete {
 		t.Errorf("proof of the departed proxy's log: error %v, losses %v; want it valid, with only its end unknown",
 			proof.Err, proof.Losses)
 	}
 
 	// With the control node cut off, only another proxy can tell the proxy that it has left. The proxy then
 	// stops serving, but not permanently.
-	told.Serves(ana, http.StatusOK)
+	notified.Serves(ana, http.StatusOK)
 	mesh.Cut("eu-west")
 	mesh.Heal("told")
-	told.Stop() // a restart makes it ask at once, instead of waiting for the next round
-	told.Start()
+	notified.Stop() // a restart makes it ask at once, instead of waiting for the next round
+	notified.Start()
 	mesh.Eventually("the departed proxy refuses requests with status 421", func() bool {
-		return ana.Poll(told, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
+		return ana.Poll(notified, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
 	})
 	peer.Serves(ana, http.StatusOK)
-	told.Stop()
+	notified.Stop()
 	mesh.Heal("eu-west")
 
-	told.Configure(func(c *node.Config) { c.Join.Key.File += ".deleted" })
-	told.Start()
-	if removed, ok := errors.AsType[*membership.RemovedError](told.AwaitEnd()); !ok || !removed.ByRule() {
+	notified.Configure(func(c *node.Config) { c.Join.Key.File += ".deleted" })
+	notified.Start()
+	if removed, ok := errors.AsType[*membership.RemovedError](notified.AwaitEnd()); !ok || !removed.ByRule() {
 		t.Fatalf("without a join key, the proxy stopped with %v, want a RemovedError caused by the key's leave_after rule",
-			told.AwaitEnd())
+			notified.AwaitEnd())
 	}
-	told.Configure(func(c *node.Config) { c.Join.Key.File = key.File })
-	told.Start()
-	if err := told.AwaitEnd(); !node.StartsAnew(err) {
+	notified.Configure(func(c *node.Config) { c.Join.Key.File = key.File })
+	notified.Start()
+	if err := notified.AwaitEnd(); !node.StartsAnew(err) {
 		t.Fatalf("with a join key, the proxy stopped with %v, want an error that restarts it as a new node", err)
 	}
 
@@ -91,11 +91,11 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if scenario.ProveLog(t, mesh, former[unsent]).OK {
+	if scenario.ProveLog(t, mesh, formerIDs[unsent]).OK {
 		t.Error("the earlier log verifies before its last records have arrived, want it unverifiable")
 	}
 
-	for r, id := range former {
+	for r, id := range formerIDs {
 		r.Start()
 		r.AwaitReady()
 		r.EventuallyServes(ana)
@@ -109,7 +109,7 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 		}
 	}
 
-	records := mesh.Records(&iapmeshv1.QueryRequest{Node: former[unsent], Limit: 100})
+	records := mesh.Records(&iapmeshv1.QueryRequest{Node: formerIDs[unsent], Limit: 100})
 	if !slices.ContainsFunc(records, func(r *iapmeshv1.QueryResponse) bool {
 		return scenario.Decode(t, r).Decision == audit.Allow
 	}) {
@@ -117,7 +117,7 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	}
 }
 
-func TestASiteJoinsAnewAtTheEntranceWithItsAuditLog(t *testing.T) {
+func TestDialOutProxyRejoinsViaEntranceAndUploadsLog(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -108,7 +108,7 @@ func TestRolloutWaitsUntilNewNameResolves(t *testing.T) {
 	proxy.AwaitReady()
 }
 
-func TestOnlyControlNodePassesRolloutGate(t *testing.T) {
+func TestSingleControlNodePassesRolloutGate(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 	mesh := nodetest.Start(t, "eu-west")

@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAFullReportHidesNoFailingUpstream(t *testing.T) {
+func TestFullReportStillNamesEveryFailingUpstream(t *testing.T) {
 	t.Parallel()
 	var failing []proxy.FailingUpstream
 	for i := range 100 {
@@ -40,7 +40,7 @@ func TestAFullReportHidesNoFailingUpstream(t *testing.T) {
 	}
 }
 
-func TestAnAggregatorThatHasLeftDoesNotFail(t *testing.T) {
+func TestDepartedAggregatorIsNotReportedAsFailing(t *testing.T) {
 	t.Parallel()
 	roles := []keyring.Role{keyring.RoleAggregator}
 	v := &state.View{Keyring: &keyring.Snapshot{Contents: keyring.Contents{Nodes: map[string]*keyring.Node{

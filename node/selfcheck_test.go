@@ -25,7 +25,7 @@ func replaceFile(t *testing.T, path, content string) (undo func()) {
 	return func() { must.Do(t, os.WriteFile(path, was, 0o600)) }
 }
 
-func TestSelfCheckFindsWhatBlocksARestart(t *testing.T) {
+func TestSelfCheckWarnsAboutProblemsThatBlockRestart(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -56,9 +56,9 @@ func TestSelfCheckFindsWhatBlocksARestart(t *testing.T) {
 	reload = unchanged
 	check := node.NewSelfCheck(running, func() (node.Config, error) { return reload() })
 	for _, tc := range []struct {
-		name  string
-		spoil func() (undo func())
-		want  string
+		name      string
+		breakNode func() (undo func())
+		want      string
 	}{
 		{"half a renewal", file(files.CertFile, certtest.New("new", 0, 90*certtest.Day).PEM), files.CertFile},
 		{"a missing key", file(files.KeyFile, ""), files.KeyFile},
@@ -88,7 +88,7 @@ func TestSelfCheckFindsWhatBlocksARestart(t *testing.T) {
 			return node.ReadConfig("node.yaml", strings.NewReader("name: a\n"+secret+": b\n"))
 		}), "an error at node.yaml:2"},
 	} {
-		undo := tc.spoil()
+		undo := tc.breakNode()
 		check.Round(t.Context())
 		if got := check.Warnings(); len(got) > 0 {
 			t.Errorf("%s: warnings after one round = %v, want none until the second round", tc.name, got)
@@ -108,7 +108,7 @@ func TestSelfCheckFindsWhatBlocksARestart(t *testing.T) {
 	}
 }
 
-func TestHangingSelfCheckBlocksNothing(t *testing.T) {
+func TestHangingSelfCheckDoesNotBlockWarningsOrShutdown(t *testing.T) {
 	t.Parallel()
 	hanging := make(chan struct{})
 	check := node.NewSelfCheck(node.Config{}, func() (node.Config, error) {

@@ -23,16 +23,16 @@ func (f closerFunc) Close() error {
 	return nil
 }
 
-func TestEveryWayToStopHasTheDeadline(t *testing.T) {
+func TestEveryShutdownPathMeetsDeadline(t *testing.T) {
 	t.Parallel()
 	const delay = 10 * time.Second
 	cause := raftstore.ErrRewritten // normally makes a stopped node restart
 	for name, c := range map[string]struct {
 		signal bool
 		// run is the node's activity. The stuck task blocks on the disk.
-		does   func(s *shutdown, stages func(...task) error, stuck task) error
-		within time.Duration
-		says   string
+		run      func(s *shutdown, stages func(...task) error, stuck task) error
+		within   time.Duration
+		wantText string
 	}{
 		"a signal": {true, func(_ *shutdown, stages func(...task) error, stuck task) error {
 			return stages(stuck)
@@ -84,14 +84,14 @@ func TestEveryWayToStopHasTheDeadline(t *testing.T) {
 				began := time.Now()
 				err := withDeadline(ctx, delay, slog.New(slog.DiscardHandler), func(s *shutdown) error {
 					s.ownPort(closerFunc(func() { portClosed.Store(true) }))
-					return c.does(s, func(serving ...task) error { return s.runStages(ctx, []task{foundation}, serving) }, stuck)
+					return c.run(s, func(serving ...task) error { return s.runStages(ctx, []task{foundation}, serving) }, stuck)
 				})
 
 				if took := time.Since(began); took != c.within {
 					t.Errorf("shutdown took %s, want %s", took, c.within)
 				}
-				if !errors.Is(err, errAbandoned) || !strings.Contains(err.Error(), c.says) || StartsAnew(err) {
-					t.Errorf("withDeadline returned %v, want an error that ends the process and contains %q", err, c.says)
+				if !errors.Is(err, errAbandoned) || !strings.Contains(err.Error(), c.wantText) || StartsAnew(err) {
+					t.Errorf("withDeadline returned %v, want an error that ends the process and contains %q", err, c.wantText)
 				}
 				if !portClosed.Load() || foundationRuns.Load() {
 					t.Errorf("after the shutdown, port closed = %v and lower stage running = %v; want true and false",

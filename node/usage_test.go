@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestALargeAnswerOfUsageSaysFromWhenItIsComplete(t *testing.T) {
+func TestTruncatedUsageResponseReportsCompleteSince(t *testing.T) {
 	t.Parallel()
 	oldest, subject := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC), strings.Repeat("a", 1000)
 	var all []collect.Opened
@@ -36,7 +36,7 @@ func TestALargeAnswerOfUsageSaysFromWhenItIsComplete(t *testing.T) {
 	}
 }
 
-func TestUsageIsNotCompleteBeyondTheRetention(t *testing.T) {
+func TestUsageSinceIsLimitedByRetention(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2026, 6, 1, 0, 0, 0, 0, time.UTC)
 	resp, err := node.UsageServer(nil, now.AddDate(0, 0, -40), now, 7*24*time.Hour).ListLastOpened(t.Context(),

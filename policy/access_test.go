@@ -32,7 +32,7 @@ func accessText(a policy.Access) string {
 	return strings.Join(append(out, a.Reason), "; ")
 }
 
-func TestAccessSaysOnWhatItDepends(t *testing.T) {
+func TestAccessListsConditionsOfEachRule(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		allow, deny, cedar string
@@ -92,7 +92,7 @@ func TestAccessSaysOnWhatItDepends(t *testing.T) {
 	}
 }
 
-func TestAccessLooksOnlyAtRequestsThatReachTheRoute(t *testing.T) {
+func TestAccessIgnoresRequestsThatCannotReachRoute(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{groups: [okta/eng], paths: [/elsewhere/]}]`, `[]`, ""))
 	here := func(r *policy.Request) bool { return strings.HasPrefix(r.Path, "/api") }
@@ -101,7 +101,7 @@ func TestAccessLooksOnlyAtRequestsThatReachTheRoute(t *testing.T) {
 	}
 }
 
-func TestUsersWithTheSameAccess(t *testing.T) {
+func TestSameAccessGroupsUsersWithEqualAccess(t *testing.T) {
 	t.Parallel()
 	groups := compile(t, wiki(t, `[{groups: [okta/eng]}]`, `[]`, ""))
 	emails := compile(t, wiki(t, `[{groups: [okta/eng]}, {emails: [bob@example.com]}]`, `[]`, ""))

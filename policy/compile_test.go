@@ -9,9 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-const anywhere = `permit (principal, action, resource)`
+const permitAll = `permit (principal, action, resource)`
 
-func TestCompileRefuses(t *testing.T) {
+func TestCompileRejectsInvalidSource(t *testing.T) {
 	t.Parallel()
 	text := func(cedar string) func(*policy.Source) {
 		return func(s *policy.Source) {
@@ -31,63 +31,63 @@ func TestCompileRefuses(t *testing.T) {
 	}{
 		"parse error": {text("@id(\"a\")\npermit (principal, action, resource) wen { true };"),
 			[]string{"mesh.yaml:20: policy text", "wen"}},
-		"no id": {text(anywhere + ";"), []string{"mesh.yaml:20:1", "needs an id"}},
-		"same id in one text": {text(`@id("a") ` + anywhere + ";\n" + `@id("a") ` + anywhere + ";"),
+		"no id": {text(permitAll + ";"), []string{"mesh.yaml:20:1", "needs an id"}},
+		"same id in one text": {text(`@id("a") ` + permitAll + ";\n" + `@id("a") ` + permitAll + ";"),
 			[]string{"mesh.yaml:21:1", `id "a" is already in use: mesh.yaml:20:1`}},
-		"id of a short form": {text(`@id("wiki#0") ` + anywhere + ";"),
+		"id of a short form": {text(`@id("wiki#0") ` + permitAll + ";"),
 			[]string{`id "wiki#0" is already in use: mesh.yaml:1`}},
 		"no policy": {text("// nothing"), []string{"no policies found"}},
-		"unknown attribute": {text(`@id("a") ` + anywhere +
+		"unknown attribute": {text(`@id("a") ` + permitAll +
 			` when { context.session.keyringAg > duration("1h") };`),
 			[]string{"keyringAg", `did you mean "keyringAge"?`}},
-		"optional attribute": {text(`@id("a") ` + anywhere +
+		"optional attribute": {text(`@id("a") ` + permitAll +
 			` when { context.session.mfaAge > duration("1h") };`), []string{"optional attribute"}},
 		"unknown entity type": {text(`@id("a") permit (principal is Usr, action, resource);`),
 			[]string{"unrecognized entity type `Usr`", `did you mean "User"?`}},
 		"unknown action": {text(`@id("a") permit (principal, action == Action::"get", resource);`),
 			[]string{`Action::"get"`}},
-		"type error": {text(`@id("a") ` + anywhere + ` when { context.session.keyringAge == "yes" };`),
+		"type error": {text(`@id("a") ` + permitAll + ` when { context.session.keyringAge == "yes" };`),
 			[]string{"a: "}},
 		"unknown route": {text(`@id("a") permit (principal, action, resource == Route::"wikki");`),
 			[]string{`no route "wikki"`, `did you mean "wiki"?`}},
 		"unknown zone": {text(`@id("a") permit (principal, action, resource in Zone::"internl");`),
 			[]string{`no zone "internl"`, `did you mean "internal"?`}},
-		"unknown zone within": {text(`@id("a") ` + anywhere + ` when { resource in Zone::"internl" };`),
+		"unknown zone within": {text(`@id("a") ` + permitAll + ` when { resource in Zone::"internl" };`),
 			[]string{`no zone "internl"`}},
-		"unknown region": {text(`@id("a") ` + anywhere +
+		"unknown region": {text(`@id("a") ` + permitAll +
 			` when { context.session.region == Region::"eu-wst" };`),
 			[]string{`no region "eu-wst"`, `did you mean "eu-west"?`}},
 		"unknown anonymous": {text(`@id("a") permit (principal == Anonymous::"nobody", action, resource);`),
 			[]string{`no anonymous "nobody"`}},
-		"unknown schedule": {text(`@id("a") ` + anywhere + ` when { context.time.active.contains("ofice") };`),
+		"unknown schedule": {text(`@id("a") ` + permitAll + ` when { context.time.active.contains("ofice") };`),
 			[]string{`no schedule "ofice"`, `did you mean "office"?`}},
 		"group sans provider": {text(`@id("a") permit (principal in Group::"eng", action, resource);`),
 			[]string{`group "eng"`, "PROVIDER/eng"}},
-		"user by e-mail": {text(`@id("a") ` + anywhere + ` when { principal == User::"ana@example.com" };`),
+		"user by e-mail": {text(`@id("a") ` + permitAll + ` when { principal == User::"ana@example.com" };`),
 			[]string{"emails"}},
 		"unknown service": {text(`@id("a") permit (principal == Service::"deplo", action, resource);`),
 			[]string{`no service "deplo"`, `did you mean "deploy"?`}},
-		"unknown group of services": {text(`@id("a") ` + anywhere + ` when { principal in Group::"service/build" };`),
+		"unknown group of services": {text(`@id("a") ` + permitAll + ` when { principal in Group::"service/build" };`),
 			[]string{`no service is in group "service/build"`, `did you mean "service/builds"?`}},
 		"a service as user": {text(`@id("a") permit (principal == User::"service/ci", action, resource);`),
 			[]string{`services: [ci]`, `Service::"ci"`}},
-		"constant condition": {text(`@id("a") ` + anywhere + ` when { 1 < 2 };`),
+		"constant condition": {text(`@id("a") ` + permitAll + ` when { 1 < 2 };`),
 			[]string{"does not depend on the request"}},
-		"like without star": {text(`@id("a") ` + anywhere +
+		"like without star": {text(`@id("a") ` + permitAll +
 			` when { principal has email && principal.email like "ana\*" };`), []string{"has no *"}},
-		"too long": {text(`@id("a") ` + anywhere + ";" + strings.Repeat(" ", 64<<10)),
+		"too long": {text(`@id("a") ` + permitAll + ";" + strings.Repeat(" ", 64<<10)),
 			[]string{"the limit is 65536"}},
-		"0.4 MB of parentheses": {text(`@id("a") ` + anywhere + " when { " + strings.Repeat("(", 400_000)),
+		"0.4 MB of parentheses": {text(`@id("a") ` + permitAll + " when { " + strings.Repeat("(", 400_000)),
 			[]string{"the limit is 65536"}},
-		"parentheses": {text(`@id("a") ` + anywhere + " when { " + strings.Repeat("(", 64) +
+		"parentheses": {text(`@id("a") ` + permitAll + " when { " + strings.Repeat("(", 64) +
 			"principal is User" + strings.Repeat(")", 64) + "};"), []string{"nested deeper than 64"}},
-		"ifs": {text(`@id("a") ` + anywhere + " when { " +
+		"ifs": {text(`@id("a") ` + permitAll + " when { " +
 			strings.Repeat("if principal is User then ", 65) + "true"), []string{"nested deeper than 64"}},
-		"nots": {text(`@id("a") ` + anywhere + " when { !!! ! ! principal is User };"),
+		"nots": {text(`@id("a") ` + permitAll + " when { !!! ! ! principal is User };"),
 			[]string{"in a row"}},
-		"too many terms": {text(`@id("a") ` + anywhere + " when { principal is User" +
+		"too many terms": {text(`@id("a") ` + permitAll + " when { principal is User" +
 			strings.Repeat("||principal is User", 3000) + "};"), []string{"terms"}},
-		"not valid UTF-8": {text("@id(\"a\xff\") " + anywhere + ";"), []string{"UTF-8"}},
+		"not valid UTF-8": {text("@id(\"a\xff\") " + permitAll + ";"), []string{"UTF-8"}},
 
 		"allow without who": {allow(policy.Item{Methods: []string{"read"}, Line: 9}),
 			[]string{"mesh.yaml:9: route wiki: allow[0]", "must say who"}},
@@ -182,7 +182,7 @@ func TestCompileRefuses(t *testing.T) {
 	}
 }
 
-func TestCompileNamesAllProblemsAtOnceAndEachOnce(t *testing.T) {
+func TestCompileReportsEachProblemExactlyOnce(t *testing.T) {
 	t.Parallel()
 	src := wiki(t, `[{anyone: true, ips: [fr]}, {methods: [GTE], paths: ["/x*"]}]`, `[]`,
 		`@id("a") permit (principal, action in Action::"http", resource) when { context.session.keyringAg > duration("1h") };`)
@@ -199,7 +199,7 @@ func TestCompileNamesAllProblemsAtOnceAndEachOnce(t *testing.T) {
 	}
 }
 
-func TestCapsReadCedar(t *testing.T) {
+func TestNestingLimitIgnoresStringsAndComments(t *testing.T) {
 	t.Parallel()
 	// Brackets and keywords in strings and comments do not count towards the limit, and 64 levels are allowed.
 	cedar := `// ` + strings.Repeat("(", 100) + `
@@ -208,7 +208,7 @@ permit (principal, action, resource) when { ` + strings.Repeat("(", 63) + `princ
 	compile(t, wiki(t, `[]`, `[]`, cedar))
 }
 
-func TestDigestIsOfContent(t *testing.T) {
+func TestDigestDependsOnlyOnContent(t *testing.T) {
 	t.Parallel()
 	const cedar = `@id("a") permit (principal, action, resource == Route::"other");`
 	base := func() policy.Source { return wiki(t, `[{groups: [okta/eng]}]`, `[{paths: [/admin/]}]`, cedar) }
@@ -239,7 +239,7 @@ func TestDigestIsOfContent(t *testing.T) {
 	}
 }
 
-func TestSchedules(t *testing.T) {
+func TestScheduleActiveTimes(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		schedule policy.Schedule
@@ -323,7 +323,7 @@ func TestErrorsWithoutAFileStartWithTheResource(t *testing.T) {
 	for want, src := range map[string]policy.Source{
 		"route wiki: allow[0]: ": {Routes: []policy.Route{{Name: "wiki", Allow: []policy.Item{{}}}}},
 		"zone a: parent: ":       {Zones: []policy.Zone{{Name: "a", Parents: []string{"b"}}}},
-		"policy text, line 2: ":  {Policies: []policy.CedarPolicy{{Name: "text", Cedar: "\n" + anywhere + ";"}}},
+		"policy text, line 2: ":  {Policies: []policy.CedarPolicy{{Name: "text", Cedar: "\n" + permitAll + ";"}}},
 	} {
 		if _, err := policy.Compile(src); err == nil || !strings.HasPrefix(err.Error(), want) {
 			t.Errorf("got %v, want an error that starts with %q", err, want)

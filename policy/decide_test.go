@@ -98,7 +98,7 @@ func anonymous(r *policy.Request) {
 	r.Anonymous, r.Principal = true, identity.Identity{}
 }
 
-func TestShortForm(t *testing.T) {
+func TestShortFormRuleDecisions(t *testing.T) {
 	t.Parallel()
 	const everyone = `[{anyone: true}]`
 	for name, tc := range map[string]struct {
@@ -217,7 +217,7 @@ func service(name string, groups ...string) edit {
 	return func(r *policy.Request) { r.Principal = identity.Service(name, groups) }
 }
 
-func TestReasons(t *testing.T) {
+func TestDecisionNamesPoliciesAndReason(t *testing.T) {
 	t.Parallel()
 	src := wiki(t, `[{groups: [okta/all]}, {groups: [okta/eng]}]`, `[{methods: write}]`, `
 @id("zone") permit (principal in Group::"okta/eng", action, resource in Zone::"all");
@@ -263,7 +263,7 @@ func TestReasons(t *testing.T) {
 	}
 }
 
-func TestAForbidThatErrsOverridesAPermit(t *testing.T) {
+func TestForbidWithEvaluationErrorOverridesPermit(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{anyone: true}]`, `[]`,
 		`@id("overflow") forbid (principal, action, resource) when { resource.sensitivity * 9223372036854775807 > 0 };`))

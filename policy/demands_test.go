@@ -17,7 +17,7 @@ func device(authority string) edit {
 	return func(r *policy.Request) { r.Principal.Device = &identity.Device{Authority: authority} }
 }
 
-func TestRulesDemandAClassAndADevice(t *testing.T) {
+func TestRulesRequireACRAndDevice(t *testing.T) {
 	t.Parallel()
 	const both = `[{groups: [okta/eng], acr: [phr, phrh], devices: laptops}]`
 	for name, tc := range map[string]struct {
@@ -44,7 +44,7 @@ func TestRulesDemandAClassAndADevice(t *testing.T) {
 	}
 }
 
-func TestExplainNamesTheTopicsClassAndDevice(t *testing.T) {
+func TestExplainReportsACRAndDeviceConditions(t *testing.T) {
 	t.Parallel()
 	set := compile(t, wiki(t, `[{groups: [okta/eng], acr: phr, devices: laptops}]`, `[]`, ""))
 	got, err := set.Explain(anaReads(acr("phr")))
@@ -61,7 +61,7 @@ func TestExplainNamesTheTopicsClassAndDevice(t *testing.T) {
 	}
 }
 
-func TestCasesHaveEachClassAndDevice(t *testing.T) {
+func TestCasesCoverEveryACRAndDevice(t *testing.T) {
 	t.Parallel()
 	set := compile(t, wiki(t, `[{anyone: true, acr: [phr, mid], devices: laptops}]`, `[]`, ""))
 	for name, tc := range map[string]struct {
@@ -85,7 +85,7 @@ func TestCasesHaveEachClassAndDevice(t *testing.T) {
 	}
 }
 
-func TestPolicyTestsWithAClassAndADevice(t *testing.T) {
+func TestPolicyTestsSupportACRAndDevice(t *testing.T) {
 	t.Parallel()
 	set := compile(t, wiki(t, `[{groups: [okta/eng], acr: phr, devices: laptops}]`, `[]`, ""))
 	allowed := func(fields string) string {
@@ -111,7 +111,7 @@ func TestPolicyTestsWithAClassAndADevice(t *testing.T) {
 	}
 }
 
-func TestDemands(t *testing.T) {
+func TestDemandsListsRouteAuthenticationRequirements(t *testing.T) {
 	t.Parallel()
 	const text = `@id("a") forbid (principal, action, resource == Route::"wiki") ` +
 		`unless { context.session.acr.containsAny(["gold", "phr"]) };`

@@ -233,7 +233,7 @@ func TestDecideAgreesWithCedar(t *testing.T) {
 	})
 }
 
-func TestTheConditionsOfTheComparisonAreLegal(t *testing.T) {
+func TestDifferentialTestConditionsCompile(t *testing.T) {
 	t.Parallel()
 	for _, c := range conditions {
 		if _, err := policy.Compile(wiki(t, `[]`, `[]`,

@@ -21,7 +21,7 @@ func ofItems(allow, deny []policy.Item) policy.Source {
 	return policy.Source{Routes: []policy.Route{{Name: "wiki", Allow: allow, Deny: deny}}}
 }
 
-func TestALongListOfAddressesDecides(t *testing.T) {
+func TestRuleWithLongEmailList(t *testing.T) {
 	t.Parallel()
 	list := []policy.Item{{Emails: staff(10_000), Paths: []string{"/api/"}}}
 	allows := compile(t, ofItems(list, nil))
@@ -57,7 +57,7 @@ func TestALongListOfAddressesDecides(t *testing.T) {
 
 // This test measures allocated bytes instead of time. It must not run in parallel, because the count covers
 // the whole process.
-func TestARefusalDoesNotCopyTheList(t *testing.T) {
+func TestDenialDoesNotCopyEmailList(t *testing.T) {
 	s, r := compile(t, ofItems([]policy.Item{{Emails: staff(10_000)}}, nil)), anaReads()
 
 	var before, after runtime.MemStats

@@ -71,7 +71,7 @@ func TestExplainAgreesWithDecide(t *testing.T) {
 	}
 }
 
-func TestNearestIsTheAllowThatLacksTheLeast(t *testing.T) {
+func TestNearestFindsClosestAllowRule(t *testing.T) {
 	t.Parallel()
 	many := make([]string, 40)
 	for i := range many {

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestWalkBeyondItsBudgetIsNotProven(t *testing.T) {
+func TestExplorationBeyondBudgetIsNotProven(t *testing.T) {
 	t.Parallel()
 	var networks []string
 	for i := range 100 {
@@ -26,7 +26,7 @@ func TestWalkBeyondItsBudgetIsNotProven(t *testing.T) {
 	}
 }
 
-func TestWalkStepsGrowLinearlyWithTheRules(t *testing.T) {
+func TestExplorationStepsGrowLinearlyWithRules(t *testing.T) {
 	t.Parallel()
 	const rules, maxStepsPerRule = 300, 400
 

@@ -32,7 +32,7 @@ func randomCondition(r *rand.Rand, depth int) string {
 	return "if " + next() + " then " + next() + " else " + next()
 }
 
-func TestExposureMissesNoRequestThatAChangeAllowsWithoutASignIn(t *testing.T) {
+func TestExposureReportsEveryNewAnonymousAccess(t *testing.T) {
 	t.Parallel()
 	r := rand.New(rand.NewPCG(1, 2))
 	rule := func(id, effect string) policy.CedarPolicy {

@@ -18,7 +18,7 @@ func inGroups(names ...string) edit {
 }
 
 // wantConsistentDecision checks that Decide, Explain and Access all agree with want.
-func agree(t *testing.T, s *policy.Set, r *policy.Request, want bool) {
+func wantConsistentDecision(t *testing.T, s *policy.Set, r *policy.Request, want bool) {
 	t.Helper()
 	got, err := s.Explain(r)
 	if err != nil || got.Decision.Allow != want {
@@ -38,7 +38,7 @@ func agree(t *testing.T, s *policy.Set, r *policy.Request, want bool) {
 	}
 }
 
-func TestThePartsOfAGroupCountForADeny(t *testing.T) {
+func TestDenyMatchesGroupInsideListLikeName(t *testing.T) {
 	t.Parallel()
 	const tenant = "3f2504e0-4f89-11d3-9a0c-0305e82c3301/"
 	s := compile(t, wiki(t, `[{authenticated: true}]`, `[{groups: [okta/contractors, "okta/cn=temps,ou=groups", `+
@@ -78,7 +78,7 @@ func TestThePartsOfAGroupCountForADeny(t *testing.T) {
 		t.Run(group, func(t *testing.T) {
 			t.Parallel()
 			r := anaReads(inGroups(group))
-			agree(t, s, r, want)
+			wantConsistentDecision(t, s, r, want)
 
 			if s.Names("okta/"+group) == want {
 				t.Errorf("Names(group) = %t, want the opposite: a session must keep exactly the groups that are denied", want)
@@ -97,7 +97,7 @@ func TestThePartsOfAGroupCountForADeny(t *testing.T) {
 	}
 }
 
-func TestThePartsOfAGroupNeverAllow(t *testing.T) {
+func TestAllowNeverMatchesGroupInsideListLikeName(t *testing.T) {
 	t.Parallel()
 	const everyone, rule = `[{authenticated: true}]`, `@id("x") %s (principal, action, resource) `
 	cedar := func(effect, clause string) string { return strings.Replace(rule, "%s", effect, 1) + clause + ";" }
@@ -116,12 +116,12 @@ func TestThePartsOfAGroupNeverAllow(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			agree(t, compile(t, wiki(t, test.allow, test.deny, test.cedar)), anaReads(inGroups("eng,ops")), test.want)
+			wantConsistentDecision(t, compile(t, wiki(t, test.allow, test.deny, test.cedar)), anaReads(inGroups("eng,ops")), test.want)
 		})
 	}
 }
 
-func TestGroupsOfSomeProvidersMatchInAnyLetterCase(t *testing.T) {
+func TestGroupsOfAnyCaseProviderMatchCaseInsensitively(t *testing.T) {
 	t.Parallel()
 	src := wiki(t, `[{groups: [okta/acme-corp, okta/OTHER]}]`, `[{groups: [okta/ACME-corp/Temps]}]`, "")
 	exact := compile(t, src)
@@ -129,10 +129,10 @@ func TestGroupsOfSomeProvidersMatchInAnyLetterCase(t *testing.T) {
 	s := compile(t, src)
 
 	member := anaReads(inGroups("Acme-Corp"))
-	agree(t, exact, member, false)
-	agree(t, s, member, true)
-	agree(t, s, anaReads(inGroups("other")), true)
-	agree(t, s, anaReads(inGroups("Acme-Corp", "Acme-Corp/temps")), false)
+	wantConsistentDecision(t, exact, member, false)
+	wantConsistentDecision(t, s, member, true)
+	wantConsistentDecision(t, s, anaReads(inGroups("other")), true)
+	wantConsistentDecision(t, s, anaReads(inGroups("Acme-Corp", "Acme-Corp/temps")), false)
 
 	if told := s.Matched(member.Route, member.Principal.Groups); !slices.Equal(told, []string{"okta/Acme-Corp"}) {
 		t.Errorf("Matched = %q, want the provider's spelling okta/Acme-Corp", told)

@@ -31,7 +31,7 @@ func TestItemDecodes(t *testing.T) {
 	}
 }
 
-func TestItemsLineIsTheDocuments(t *testing.T) {
+func TestItemRecordsItsSourceLine(t *testing.T) {
 	t.Parallel()
 	got := items(t, "- groups: [okta/eng]\n  methods: read\n- {anyone: true}\n-\n  paths: [/admin/]\n")
 	if lines := []int{got[0].Line, got[1].Line, got[2].Line}; !cmp.Equal(lines, []int{1, 3, 5}) {
@@ -39,7 +39,7 @@ func TestItemsLineIsTheDocuments(t *testing.T) {
 	}
 }
 
-func TestItemSurvivesItsEncodings(t *testing.T) {
+func TestItemRoundTripsThroughJSONAndYAML(t *testing.T) {
 	t.Parallel()
 	for _, text := range []string{fullItem, `{anyone: true}`, `{authenticated: true, methods: [GET, POST]}`,
 		`{users: ["okta/<a>&\"b\"\\"], until: 2026-12-31T12:34:56+02:00}`, `{services: [ci]}`,
@@ -108,20 +108,20 @@ func FuzzItem(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		if read, err := parseItems("- " + text); len(text) < 4096 && err == nil {
 			for _, it := range read {
-				survives(t, it)
+				checkItemRoundTrip(t, it)
 			}
 		}
 
 		var fromJSON policy.Item
 		if json.Unmarshal([]byte(text), &fromJSON) == nil {
-			survives(t, fromJSON)
+			checkItemRoundTrip(t, fromJSON)
 		}
 	})
 }
 
 // checkItemRoundTrip checks that a decoded item survives a JSON round trip, and that compiling it does not
 // panic.
-func survives(t *testing.T, it policy.Item) {
+func checkItemRoundTrip(t *testing.T, it policy.Item) {
 	t.Helper()
 	it.Line = 0
 	b, err := json.Marshal(it)

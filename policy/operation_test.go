@@ -42,7 +42,7 @@ func gateway(t *testing.T, allow, deny, cedar string) policy.Source {
 
 func atOther(r *policy.Request) { r.Route = "other" }
 
-func TestToolsAndAccountsInRules(t *testing.T) {
+func TestRulesMatchToolsAndAccounts(t *testing.T) {
 	t.Parallel()
 	for key, with := range map[string]func(string) edit{"tools": tool, "accounts": account} {
 		list := key + `: [search, "get_*", 'a\*']`
@@ -83,7 +83,7 @@ func TestMisspeltToolsAreRefused(t *testing.T) {
 	}
 }
 
-func TestAPermitWithToolsOpensNoOtherRoute(t *testing.T) {
+func TestPermitWithToolsDoesNotApplyToRoutesWithoutTools(t *testing.T) {
 	t.Parallel()
 	const only = ` unless { context has tool && context.tool != "search" };`
 	own, zone := gateway(t, "[{anyone: true, tools: [search]}]", "", ""), gateway(t, "", "", "")
@@ -137,7 +137,7 @@ func TestOtherPoliciesApplyBesideAPermitWithTools(t *testing.T) {
 	}
 }
 
-func TestToolsInWords(t *testing.T) {
+func TestNearestAndAccessDescribeToolsAndAccounts(t *testing.T) {
 	t.Parallel()
 	src := gateway(t, "[{groups: [okta/eng], tools: [get_*, search]}, {groups: [okta/sre], tools: [restart]}]",
 		"[{accounts: [root]}]", `@id("f") forbid(principal, action, resource) when { context has tool && context.tool == "x" };`)
@@ -161,7 +161,7 @@ func TestToolsInWords(t *testing.T) {
 	}
 }
 
-func TestPolicyTestsNameTools(t *testing.T) {
+func TestPolicyTestsSupportToolsAndAccounts(t *testing.T) {
 	t.Parallel()
 	src := gateway(t, "[{anyone: true, tools: [search], accounts: [deploy]}]", "", "")
 	src.Routes[1].Allow = items(t, "[{anyone: true}]")

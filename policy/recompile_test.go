@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestRecompileGivesWhatCompileGives(t *testing.T) {
+func TestRecompileMatchesCompile(t *testing.T) {
 	t.Parallel()
 	source := func() policy.Source {
 		return wiki(t, `[{groups: [okta/eng], hours: office}, {services: [deploy]}, {groups: [service/builds]},

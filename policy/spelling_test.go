@@ -10,7 +10,7 @@ import (
 
 // Each policy denies ana access to /admin/users, and allows every other path, including other paths below
 // /admin.
-func TestNoSpellingOfAPathPassesARule(t *testing.T) {
+func TestAlternativePathSpellingsCannotBypassRules(t *testing.T) {
 	t.Parallel()
 	const others = `@id("others") permit (principal, action in Action::"http", resource == Route::"wiki") `
 	const no = `@id("no") forbid (principal, action in Action::"http", resource) when `
@@ -71,7 +71,7 @@ func TestNoSpellingOfAPathPassesARule(t *testing.T) {
 	}
 }
 
-func TestARouteCanSayThatSpellingsDiffer(t *testing.T) {
+func TestExactPathsDisablesSpellingChecks(t *testing.T) {
 	t.Parallel()
 	src := wiki(t, `[{authenticated: true}]`, `[{paths: [/admin/]}]`, "")
 	at := func(path string) *policy.Request { return anaReads(func(r *policy.Request) { r.Path = path }) }
@@ -98,7 +98,7 @@ func tagged(s policy.Source) policy.Source {
 }
 
 // A path that is allowed as spelled stays allowed, unless a rule denies another spelling of it.
-func TestOrdinaryPathsPassRulesThatNameThem(t *testing.T) {
+func TestPathsAllowedAsSpelledStayAllowed(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{authenticated: true, paths: [/Docs/, =/data/report.json, =/Index/, /api.v1/]}]`,
 		`[{paths: [/private/, =/data/report.xml]}]`,

@@ -36,7 +36,7 @@ func parseTests(t *testing.T, text string) policy.Tests {
 	return out
 }
 
-func TestRunTests(t *testing.T) {
+func TestRunTestsReportsFailedExpectations(t *testing.T) {
 	t.Parallel()
 	const allow = `[{groups: [okta/eng], methods: read, hours: office}]`
 	for name, tc := range map[string]struct {

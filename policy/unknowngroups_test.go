@@ -11,7 +11,7 @@ func unknownGroups(r *policy.Request) {
 	r.Principal.Groups, r.Principal.GroupsUnknown = nil, true
 }
 
-func TestRulesThatAskForGroupsRefuseWhoseGroupsAreNotKnown(t *testing.T) {
+func TestGroupRulesDenyUserWithUnknownGroups(t *testing.T) {
 	t.Parallel()
 	const everyone, nobody = `[{authenticated: true}]`, `[]`
 	for name, test := range map[string]struct {
@@ -85,7 +85,7 @@ func TestRulesThatAskForGroupsRefuseWhoseGroupsAreNotKnown(t *testing.T) {
 
 // Many identity providers, such as Google, send no groups at all. Their users count as not being in any
 // group of another provider.
-func TestRulesForGroupsOfAnotherProviderTakeUsersAsInNone(t *testing.T) {
+func TestUnknownGroupsDoNotAffectOtherProvidersRules(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{authenticated: true}]`,
 		`[{groups: [okta/contractors]}, {groups: [okta/a, entra/b], paths: [/entra/]}]`,
@@ -108,7 +108,7 @@ func TestRulesForGroupsOfAnotherProviderTakeUsersAsInNone(t *testing.T) {
 	}
 }
 
-func TestPolicyTestsKnowUsersWhoseGroupsAreNotKnown(t *testing.T) {
+func TestPolicyTestsSupportUsersWithUnknownGroups(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{authenticated: true}]`, `[{groups: [okta/contractors]}]`, ""))
 	tests, err := policy.ParseTests("t.yaml", []byte(`
@@ -130,7 +130,7 @@ tests:
 	}
 }
 
-func TestTheDigestOfNamedGroupsFollowsThePolicies(t *testing.T) {
+func TestGroupsDigestDependsOnNamedGroups(t *testing.T) {
 	t.Parallel()
 	one := compile(t, wiki(t, `[{groups: [okta/eng, google/eng]}]`, `[{groups: [okta/contractors]}]`, ""))
 	same := compile(t, wiki(t, `[{groups: [okta/contractors]}]`, `[]`,

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestAnUnverifiedAddressCountsOnlyAgainstTheUser(t *testing.T) {
+func TestUnverifiedEmailCanDenyButNeverAllow(t *testing.T) {
 	t.Parallel()
 	unverified := func(r *policy.Request) { r.Principal.Email, r.Principal.UnverifiedEmail = "", r.Principal.Email }
 	const everyone, nobody = `[{authenticated: true}]`, `[]`

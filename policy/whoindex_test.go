@@ -66,7 +66,7 @@ func randomUser(r *rand.Rand) edit {
 }
 
 // Explain is the reference here, because it evaluates each policy separately, without any index.
-func TestTheIndexOfPrincipalsChangesNoAnswer(t *testing.T) {
+func TestPrincipalIndexDoesNotChangeDecisions(t *testing.T) {
 	t.Parallel()
 	r, answers := rand.New(rand.NewPCG(39, 6)), map[bool]int{}
 	for range 10 {
@@ -99,7 +99,7 @@ func TestTheIndexOfPrincipalsChangesNoAnswer(t *testing.T) {
 	}
 }
 
-func TestEachAccountGetsTheAnswerOfADistinctOne(t *testing.T) {
+func TestDistinctAccountsCoverEveryDecision(t *testing.T) {
 	t.Parallel()
 	var list []string
 	for i := range 10 {
@@ -133,7 +133,7 @@ func TestEachAccountGetsTheAnswerOfADistinctOne(t *testing.T) {
 	}
 }
 
-func TestAllAccountsAreDistinctIfAPolicyComputesWithThem(t *testing.T) {
+func TestAllAccountsAreDistinctIfPolicyComputesWithThem(t *testing.T) {
 	t.Parallel()
 	set := compile(t, gateway(t, "[{anyone: true}]", "", `@id("p") forbid (principal, action, resource) when {
 		context has account && resource.hasTag(context.account) };`))

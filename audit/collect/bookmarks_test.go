@@ -20,7 +20,7 @@ import (
 
 // proveWithBookmarks does the same as one run of `audit verify --continue`: it reads the bookmarks from
 // file, verifies the log and writes them back.
-func continued(t *testing.T, check *collect.Check, file string) *collect.Proof {
+func proveWithBookmarks(t *testing.T, check *collect.Check, file string) *collect.Proof {
 	t.Helper()
 	var err error
 	if check.Bookmarks, err = collect.ReadBookmarks(file, "m"); err != nil {
@@ -34,30 +34,30 @@ func continued(t *testing.T, check *collect.Check, file string) *collect.Proof {
 	return p
 }
 
-func earlier(p *collect.Proof) (n uint64) {
+func skippedRecords(p *collect.Proof) (n uint64) {
 	for _, r := range p.Runs {
 		n += r.Earlier
 	}
 	return n
 }
 
-func TestAContinuedCheckReportsWhatAWholeOneDoes(t *testing.T) {
+func TestIncrementalVerificationMatchesFullVerification(t *testing.T) {
 	t.Parallel()
 	a, b, c := threeRuns(t)
 	all := slices.Concat(a.deletedBefore(t, 20), b.without(13), c)
-	accepted := accept(checkOf(holding{held: all}).Prove(t.Context()))
+	accepted := acceptLosses(checkOf(staticAggregator{held: all}).Prove(t.Context()))
 	file, skipped := filepath.Join(t.TempDir(), "verified.json"), uint64(0)
 
 	for n := 5; n < len(all)+17; n += 17 {
-		check := checkOf(holding{held: all[:min(n, len(all))]})
+		check := checkOf(staticAggregator{held: all[:min(n, len(all))]})
 		check.Accepted = accepted
-		want, got := check.Prove(t.Context()), continued(t, check, file)
+		want, got := check.Prove(t.Context()), proveWithBookmarks(t, check, file)
 		if diff := cmp.Diff(want.Runs, got.Runs, cmpopts.IgnoreFields(audit.RunReport{}, "Earlier"),
 			cmpopts.EquateEmpty()); diff != "" || got.OK != want.OK {
 			t.Errorf("after %d frames: incremental result differs: error %v, want %v; runs (-full +incremental):\n%s",
 				n, got.Err, want.Err, diff)
 		}
-		if skipped = earlier(got); (skipped > 0) == got.ReadAt.IsZero() {
+		if skipped = skippedRecords(got); (skipped > 0) == got.ReadAt.IsZero() {
 			t.Errorf("after %d frames: skipped %d records with ReadAt = %v, want ReadAt set if and only if records were skipped",
 				n, skipped, got.ReadAt)
 		}
@@ -68,61 +68,61 @@ func TestAContinuedCheckReportsWhatAWholeOneDoes(t *testing.T) {
 	}
 }
 
-func TestAContinuedCheckHidesNoDamage(t *testing.T) {
+func TestIncrementalVerificationDetectsDamage(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	const lost, changed = "has lost records", "does not match what the nodes wrote"
-	elsewhere := slices.DeleteFunc(written(t, 6, 50, "x", nil), // removes the checkpoint at the bookmarked position
+	elsewhere := slices.DeleteFunc(newRunFrames(t, 6, 50, "x", nil), // removes the checkpoint at the bookmarked position
 		func(f audit.Frame) bool { return f.Kind != audit.RecordFrame && f.Seq == 30 })
 
 	for name, tc := range map[string]struct {
-		held       stretch
-		full       bool
-		says, lost string
+		held          runFrames
+		full          bool
+		wantErr, lost string
 	}{
-		"a new record is changed":   {held: slices.Concat(a, b.changed(33)), says: changed},
-		"the node wrote it anew":    {held: slices.Concat(a, written(t, 6, 50, "x", nil)), says: changed},
-		"the same, read in full":    {held: slices.Concat(a, written(t, 6, 50, "x", nil)), full: true, says: changed},
-		"anew, signed elsewhere":    {held: slices.Concat(a, elsewhere), says: changed},
-		"an old record is changed":  {held: slices.Concat(a.changed(13), b), full: true, says: changed},
-		"old records are gone":      {held: slices.Concat(a.part(0, 10), a.part(20, 50), b), says: lost, lost: "5:10-5:20"},
-		"the newest ones are gone":  {held: slices.Concat(a, b.part(0, 10)), says: lost, lost: "6:10-6:30"},
-		"the newest run is gone":    {held: a, says: lost, lost: "5:50-6:0 6:0-6:30"},
+		"a new record is changed":   {held: slices.Concat(a, b.withChangedRecord(33)), wantErr: changed},
+		"the node wrote it anew":    {held: slices.Concat(a, newRunFrames(t, 6, 50, "x", nil)), wantErr: changed},
+		"the same, read in full":    {held: slices.Concat(a, newRunFrames(t, 6, 50, "x", nil)), full: true, wantErr: changed},
+		"anew, signed elsewhere":    {held: slices.Concat(a, elsewhere), wantErr: changed},
+		"an old record is changed":  {held: slices.Concat(a.withChangedRecord(13), b), full: true, wantErr: changed},
+		"old records are gone":      {held: slices.Concat(a.part(0, 10), a.part(20, 50), b), wantErr: lost, lost: "5:10-5:20"},
+		"the newest ones are gone":  {held: slices.Concat(a, b.part(0, 10)), wantErr: lost, lost: "6:10-6:30"},
+		"the newest run is gone":    {held: a, wantErr: lost, lost: "5:50-6:0 6:0-6:30"},
 		"retention has deleted old": {held: slices.Concat(a.deletedBefore(t, 50), b.deletedBefore(t, 40))},
 	} {
 		file := filepath.Join(t.TempDir(), "verified.json")
-		if p := continued(t, checkOf(holding{held: slices.Concat(a, b.part(0, 30))}), file); !p.OK {
+		if p := proveWithBookmarks(t, checkOf(staticAggregator{held: slices.Concat(a, b.part(0, 30))}), file); !p.OK {
 			t.Fatalf("verification of the intact log failed: %v", p.Err)
 		}
 
 		for i := range 3 { // every later check must repeat the first check's findings
-			check := checkOf(holding{held: tc.held})
+			check := checkOf(staticAggregator{held: tc.held})
 			check.Full = tc.full && i == 0
-			p := continued(t, check, file)
-			if p.OK != (tc.says == "") || !strings.Contains(fmt.Sprint(p.Err), tc.says) || ranges(p.Losses) != tc.lost {
+			p := proveWithBookmarks(t, check, file)
+			if p.OK != (tc.wantErr == "") || !strings.Contains(fmt.Sprint(p.Err), tc.wantErr) || formatLosses(p.Losses) != tc.lost {
 				t.Errorf("%s, check %d: got error %v and lost ranges %q, want error %q and lost ranges %q",
-					name, i, p.Err, ranges(p.Losses), tc.says, tc.lost)
+					name, i, p.Err, formatLosses(p.Losses), tc.wantErr, tc.lost)
 			}
 		}
 
-		if p := continued(t, checkOf(holding{held: slices.Concat(a, b)}), file); !p.OK && tc.says != "" {
+		if p := proveWithBookmarks(t, checkOf(staticAggregator{held: slices.Concat(a, b)}), file); !p.OK && tc.wantErr != "" {
 			t.Errorf("%s: verification still fails after the log was repaired: %v", name, p.Err)
 		}
 	}
 }
 
-func TestBookmarksStayWhileAnAggregatorIsNotRead(t *testing.T) {
+func TestBookmarksDoNotAdvanceWithUnreadAggregator(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
 	file := filepath.Join(t.TempDir(), "verified.json")
-	continued(t, checkOf(holding{held: a.part(0, 20)}), file)
+	proveWithBookmarks(t, checkOf(staticAggregator{held: a.part(0, 20)}), file)
 
-	check := checkOf(holding{held: a})
+	check := checkOf(staticAggregator{held: a})
 	check.Nodes = append(check.Nodes, &iapmeshv1.Node{Id: "away", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE,
 		Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}})
-	continued(t, check, file)
+	proveWithBookmarks(t, check, file)
 
-	if n := earlier(continued(t, checkOf(holding{held: a}), file)); n != 20 {
+	if n := skippedRecords(proveWithBookmarks(t, checkOf(staticAggregator{held: a}), file)); n != 20 {
 		t.Errorf("skipped records = %d, want 20", n)
 	}
 
@@ -131,7 +131,7 @@ func TestBookmarksStayWhileAnAggregatorIsNotRead(t *testing.T) {
 	}
 }
 
-func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
+func TestAggregatorSkipsVerifiedSegments(t *testing.T) {
 	t.Parallel()
 	dir, file := t.TempDir(), filepath.Join(t.TempDir(), "verified.json")
 	s := serve(t, dir)
@@ -149,13 +149,13 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 	check.Progress = func(p collect.Progress) { sent = p.Records }
 
 	write(0, 1000)
-	if p := continued(t, check, file); !p.OK || sent < 512 {
+	if p := proveWithBookmarks(t, check, file); !p.OK || sent < 512 {
 		t.Fatalf("first verification: error %v with %d records sent, want success and at least 512", p.Err, sent)
 	}
 
 	write(1000, 1250)
-	p := continued(t, check, file)
-	if !p.OK || p.Runs[0].Proved != 1251 || earlier(p) != 1001 || sent > 512 {
+	p := proveWithBookmarks(t, check, file)
+	if !p.OK || p.Runs[0].Proved != 1251 || skippedRecords(p) != 1001 || sent > 512 {
 		t.Errorf("second verification: error %v, %d records sent, runs %+v; want success with at most 512 sent, 1251 proved and 1001 skipped",
 			p.Err, sent, p.Runs)
 	}
@@ -172,7 +172,7 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 	}
 
 	s = serve(t, dir)
-	if p = continued(t, checkOf(iapmeshv1.NewAuditServiceClient(s.dial(t))), file); !p.OK {
+	if p = proveWithBookmarks(t, checkOf(iapmeshv1.NewAuditServiceClient(s.dial(t))), file); !p.OK {
 		t.Errorf("verification reports the losses %v, want the verified segment to be skipped", p.Losses)
 	}
 
@@ -180,7 +180,7 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 	if err := os.Remove(files[1]); err != nil {
 		t.Fatal(err)
 	}
-	p = continued(t, checkOf(iapmeshv1.NewAuditServiceClient(serve(t, dir).dial(t))), file)
+	p = proveWithBookmarks(t, checkOf(iapmeshv1.NewAuditServiceClient(serve(t, dir).dial(t))), file)
 	if p.OK || len(p.Losses) != 1 || p.Losses[0].Count() == 0 {
 		t.Errorf("verification after a verified segment was deleted: error %v, losses %v; want a failure with one non-empty loss",
 			p.Err, p.Losses)
@@ -190,7 +190,7 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 func FuzzReadBookmarks(f *testing.F) {
 	f.Add([]byte(`{"audit_log_of":"m","nodes":{"n1":{"runs":[{"node":"n1","run":"0000000000000005","size":1}]}}}`))
 	f.Fuzz(func(t *testing.T, data []byte) {
-		file, check := filepath.Join(t.TempDir(), "verified.json"), checkOf(holding{})
+		file, check := filepath.Join(t.TempDir(), "verified.json"), checkOf(staticAggregator{})
 		err := os.WriteFile(file, data, 0o600)
 		if err == nil {
 			check.Bookmarks, err = collect.ReadBookmarks(file, "m")

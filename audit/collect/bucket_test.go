@@ -21,11 +21,11 @@ import (
 
 const oneDay = 24 * time.Hour
 
-func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
+func TestBucketLetsEveryAggregatorServeAllRecords(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newBucketFixture(t)
 	a, b := s.join("agg-a", nil), s.join("agg-b", nil)
-	s.pass(0, a, b)
+	s.advanceAndSync(0, a, b)
 	var packListings atomic.Int64
 	s.Fail(func(r *http.Request) bool {
 		if r.URL.Query().Get("prefix") == "mesh/day=" {
@@ -34,20 +34,20 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 		return false
 	})
 
-	a.take(0, 300)
-	b.take(300, 400) // the node has switched to another aggregator
-	s.pass(0, a, b)
+	a.receive(0, 300)
+	b.receive(300, 400) // the node has switched to another aggregator
+	s.advanceAndSync(0, a, b)
 	if got := paths(t, b.Aggregator, collect.Filter{RequestID: "r7"}); len(got) != 1 || packListings.Load() != 0 {
 		t.Errorf("search found %v after %d listings of all packs, want one record and no listing", got, packListings.Load())
 	}
 
-	s.pass(time.Hour, a, b)
+	s.advanceAndSync(time.Hour, a, b)
 	a.restart(nil)
 	c := s.join("agg-c", nil)
-	s.pass(0, a, b, c)
-	for _, m := range []*member{a, b, c} {
-		m.has(0, 400)
-		m.warns("")
+	s.advanceAndSync(0, a, b, c)
+	for _, m := range []*bucketAggregator{a, b, c} {
+		m.checkRecords(0, 400)
+		m.checkBucketWarning("")
 		if n := m.recordsOnDisk(); n != 0 {
 			t.Errorf("files with records on disk = %d, want 0", n)
 		}
@@ -58,13 +58,13 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 	}
 
 	before := s.Requests()
-	s.pass(0, c)
+	s.advanceAndSync(0, c)
 	if n := s.Requests() - before; n != 3*3 {
 		t.Errorf("three polls of an idle bucket took %d requests, want 3 per poll", n)
 	}
 
 	// An aggregator exports only the records in its own packs, even after a restart.
-	a.take(400, 410)
+	a.receive(400, 410)
 	exported := make(chan int, 600)
 	e := must.Get(a.NewExporter("all", func(_ context.Context, batch []collect.Entry) error {
 		for _, e := range batch {
@@ -81,23 +81,23 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 	<-done
 }
 
-func TestBucketIndexFilesMayVanish(t *testing.T) {
+func TestBucketIndexSurvivesMergeAndDeletion(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newBucketFixture(t)
 	small := func(c *collect.Config) { c.SegmentBytes = 1 }
 	a, b := s.join("agg-a", small), s.join("agg-b", small)
-	a.take(0, 200)
-	s.pass(0, a, b)
+	a.receive(0, 200)
+	s.advanceAndSync(0, a, b)
 
 	before := s.objects("index/")
-	a.take(200, 600)
-	s.pass(time.Hour, a)
+	a.receive(200, 600)
+	s.advanceAndSync(time.Hour, a)
 	if slices.Contains(s.objects("index/"), before[0]) {
 		t.Fatal("the first index file still exists, want it replaced by a merged index")
 	}
 
-	s.pass(0, b)
-	b.has(0, 600)
+	s.advanceAndSync(0, b)
+	b.checkRecords(0, 600)
 	if own := s.objects("index/agg-b/"); len(own) != 0 {
 		t.Errorf("agg-b built the index files %v, want it to use the merged index", own)
 	}
@@ -105,60 +105,60 @@ func TestBucketIndexFilesMayVanish(t *testing.T) {
 	for _, o := range s.objects("index/") {
 		s.client().Delete(t.Context(), o.Name)
 	}
-	s.pass(0, b, a)
+	s.advanceAndSync(0, b, a)
 	if check, err := a.CheckIndex(t.Context(), nil); err != nil || check.Checked != len(s.objects(".parquet")) ||
 		check.Wrong != nil {
 		t.Errorf("CheckIndex after the index was deleted = %+v, %v; want all packs checked and none wrong", check, err)
 	}
-	a.has(0, 600)
+	a.checkRecords(0, 600)
 }
 
-func TestBucketTakesACopyOnlyIfItLacksTheRecords(t *testing.T) {
+func TestBucketUploadsCopyOnlyIfOriginalIsMissing(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
-		then     func(s *site, a *member)
+		then     func(s *bucketFixture, a *bucketAggregator)
 		uploaded bool
 	}{
-		"the owner stores them":  {then: func(s *site, a *member) { s.pass(0, a) }},
-		"the owner has left":     {func(s *site, _ *member) { s.left.Store("agg-a", true) }, true},
-		"the owner stays silent": {func(s *site, _ *member) { s.pass(26 * time.Hour) }, true},
-		"the owner's pack is damaged": {func(s *site, a *member) {
-			s.pass(0, a)
+		"the owner stores them":  {then: func(s *bucketFixture, a *bucketAggregator) { s.advanceAndSync(0, a) }},
+		"the owner has left":     {func(s *bucketFixture, _ *bucketAggregator) { s.departedNodes.Store("agg-a", true) }, true},
+		"the owner stays silent": {func(s *bucketFixture, _ *bucketAggregator) { s.advanceAndSync(26 * time.Hour) }, true},
+		"the owner's pack is damaged": {func(s *bucketFixture, a *bucketAggregator) {
+			s.advanceAndSync(0, a)
 			o := s.objects(".parquet")[0]
 			s.put(o.Name, make([]byte, o.Size))
 		}, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newSite(t)
+			s := newBucketFixture(t)
 			a, b := s.join("agg-a", nil), s.join("agg-b", nil)
-			s.pass(0, a, b)
+			s.advanceAndSync(0, a, b)
 
-			a.take(0, 200)
+			a.receive(0, 200)
 			b.copyFrom(a)
-			s.pass(time.Hour, b)
+			s.advanceAndSync(time.Hour, b)
 			if early := s.objects(".parquet"); len(early) != 0 || b.recordsOnDisk() == 0 {
 				t.Errorf("the bucket has %v, want the copy to wait on the disk", early)
 			}
 
 			c.then(s, a)
-			s.pass(0, b)
+			s.advanceAndSync(0, b)
 			if copies := s.objects("/agg-b/", ".parquet"); (len(copies) > 0) != c.uploaded || b.recordsOnDisk() != 0 {
 				t.Errorf("copies in the bucket = %v, record files on disk = %d; want uploaded = %v and no files on disk",
 					copies, b.recordsOnDisk(), c.uploaded)
 			}
-			b.has(0, 200)
+			b.checkRecords(0, 200)
 		})
 	}
 }
 
-func TestBucketSearchOutlastsADroppedCopy(t *testing.T) {
+func TestBucketSearchSurvivesDeletionOfLocalCopy(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newBucketFixture(t)
 	a, b := s.join("agg-a", nil), s.join("agg-b", nil)
-	s.pass(0, a, b)
+	s.advanceAndSync(0, a, b)
 	for from := 0; from < 600; from += 200 {
-		a.take(from, from+200)
+		a.receive(from, from+200)
 		b.copyFrom(a)
 	}
 
@@ -175,33 +175,33 @@ func TestBucketSearchOutlastsADroppedCopy(t *testing.T) {
 	}
 
 	soon, late := begin(), begin()
-	s.pass(time.Hour, a, b)
+	s.advanceAndSync(time.Hour, a, b)
 	if n, err := soon(); n != 600 || err != nil || b.recordsOnDisk() != 0 {
 		t.Errorf("search found %d records with error %v, and %d record files remain on disk; want 600, no error and no files",
 			n, err, b.recordsOnDisk())
 	}
 
-	s.pass(time.Hour, b)
+	s.advanceAndSync(time.Hour, b)
 	if n, err := late(); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("search resumed an hour later ended after %d records with error %v, want Unavailable", n, err)
 	}
 }
 
-func TestBucketTakesOverTheArchivesOnTheDisks(t *testing.T) {
+func TestBucketMigrationUploadsLocalArchives(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newBucketFixture(t)
 	disk := func(c *collect.Config) { c.Bucket = collect.Bucket{} }
 	a, b := s.join("agg-a", disk), s.join("agg-b", disk)
-	a.take(0, 300)
+	a.receive(0, 300)
 	b.copyFrom(a)
-	s.pass(2*oneDay, a, b)
+	s.advanceAndSync(2*oneDay, a, b)
 	packs := len(a.files(t, ".parquet"))
 	if packs == 0 || len(b.files(t, ".parquet")) == 0 {
 		t.Fatal("an aggregator has no packs on disk before the migration, want packs on both")
 	}
 
 	b.restart(nil)
-	s.pass(0, b)
+	s.advanceAndSync(0, b)
 
 	a.restart(nil)
 	var puts atomic.Int64
@@ -211,12 +211,12 @@ func TestBucketTakesOverTheArchivesOnTheDisks(t *testing.T) {
 	}
 
 	s.SetDown(false)
-	a.has(0, 300)
+	a.checkRecords(0, 300)
 
 	a.restart(nil)
-	s.pass(time.Hour, a, b)
-	for _, m := range []*member{a, b} {
-		if m.has(0, 300); m.recordsOnDisk() != 0 {
+	s.advanceAndSync(time.Hour, a, b)
+	for _, m := range []*bucketAggregator{a, b} {
+		if m.checkRecords(0, 300); m.recordsOnDisk() != 0 {
 			t.Errorf("files with records on disk after the migration = %d, want 0", m.recordsOnDisk())
 		}
 	}
@@ -228,64 +228,64 @@ func TestBucketTakesOverTheArchivesOnTheDisks(t *testing.T) {
 	c := s.join("agg-c", disk)
 	c.copyFrom(b)
 	s.SetDown(true)
-	c.has(0, 300)
+	c.checkRecords(0, 300)
 }
 
 func TestBucketKeepsTheLongestRetention(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newBucketFixture(t)
 	keep := func(days int) func(*collect.Config) {
 		return func(c *collect.Config) { c.Keep = time.Duration(days) * oneDay }
 	}
 	a, b := s.join("agg-a", func(c *collect.Config) { c.Keep, c.KeepBytes = 2*oneDay, 1 }), s.join("agg-b", keep(5))
 	forever := s.join("agg-c", nil)
-	s.pass(0, a, b, forever)
+	s.advanceAndSync(0, a, b, forever)
 
-	a.take(0, 200)
-	forever.take(200, 400)
-	s.pass(time.Hour, a, b, forever)
-	s.pass(6*oneDay, a, b)
-	a.has(0, 400) // agg-c keeps records forever, and it is only down, not removed
+	a.receive(0, 200)
+	forever.receive(200, 400)
+	s.advanceAndSync(time.Hour, a, b, forever)
+	s.advanceAndSync(6*oneDay, a, b)
+	a.checkRecords(0, 400) // agg-c keeps records forever, and it is only down, not removed
 
 	b.restart(keep(10))
-	s.pass(0, b)
-	s.left.Store("agg-c", true)
-	s.pass(0, a, b)
-	a.has(0, 400)
+	s.advanceAndSync(0, b)
+	s.departedNodes.Store("agg-c", true)
+	s.advanceAndSync(0, a, b)
+	a.checkRecords(0, 400)
 
-	s.pass(5*oneDay, a, b)
-	b.has(400, 400)
-	a.take(400, 410)
-	a.has(400, 410)
+	s.advanceAndSync(5*oneDay, a, b)
+	b.checkRecords(400, 400)
+	a.receive(400, 410)
+	a.checkRecords(400, 410)
 
 	b.restart(keep(20)) // keeps the last ten records; the deletion that has already begun still finishes
-	s.pass(0, b, a)
-	s.pass(5*time.Minute, b, a)
+	s.advanceAndSync(0, b, a)
+	s.advanceAndSync(5*time.Minute, b, a)
 	if left := s.objects(".parquet"); len(left) != 1 || !strings.Contains(left[0].Name, "_400_410_") {
 		t.Errorf("packs in the bucket = %v, want only the last pack", left)
 	}
 
 	fresh := s.join("agg-d", nil)
 	a.restart(nil)
-	s.pass(0, fresh, a)
-	fresh.has(400, 410)
-	a.has(400, 410)
+	s.advanceAndSync(0, fresh, a)
+	fresh.checkRecords(400, 410)
+	a.checkRecords(400, 410)
 }
 
-func TestBucketOutageOfAnHour(t *testing.T) {
+func TestBucketOutageOfOneHourLosesNoRecords(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newBucketFixture(t)
 	a := s.join("agg-a", nil)
-	a.take(0, 200)
-	s.pass(time.Hour, a)
+	a.receive(0, 200)
+	s.advanceAndSync(time.Hour, a)
 	a.restart(nil) // empties the aggregator's cache
-	s.pass(0, a)
+	s.advanceAndSync(0, a)
 
 	s.SetDown(true)
-	began := time.Now().Add(time.Duration(s.ahead.Load()))
+	began := time.Now().Add(time.Duration(s.clockOffset.Load()))
 	for i := range 4 {
 		if i == 2 {
-			a.refuses("bucket s3://")
+			a.checkSearchFails("bucket s3://")
 			fetch := must.Get(iapmeshv1.NewAuditServiceClient(listen(t, a.Aggregator).dial(t)).Fetch(t.Context(),
 				&iapmeshv1.FetchRequest{}))
 			if _, err := fetch.Recv(); !fault.Is(fault.FromStatus(err), fault.Unavailable) {
@@ -296,47 +296,47 @@ func TestBucketOutageOfAnHour(t *testing.T) {
 			}
 			a.restart(nil)
 		}
-		a.take(200+100*i, 300+100*i)
-		s.ahead.Add(int64(15 * time.Minute))
+		a.receive(200+100*i, 300+100*i)
+		s.clockOffset.Add(int64(15 * time.Minute))
 		if err := a.Archive(t.Context()); err == nil || a.Healthy() != nil {
 			t.Errorf("during the outage: Archive returned %v and Healthy returned %v, want an error from Archive only",
 				err, a.Healthy())
 		}
-		a.warns("bucket s3://")
+		a.checkBucketWarning("bucket s3://")
 	}
-	a.refuses("does not know which audit records are stored")
+	a.checkSearchFails("does not know which audit records are stored")
 
 	s.SetDown(false)
-	s.pass(time.Hour, a)
-	a.warns("")
-	if a.has(0, 600); a.recordsOnDisk() != 0 {
+	s.advanceAndSync(time.Hour, a)
+	a.checkBucketWarning("")
+	if a.checkRecords(0, 600); a.recordsOnDisk() != 0 {
 		t.Errorf("files with records on disk after the outage = %d, want 0", a.recordsOnDisk())
 	}
 }
 
-func TestBucketMustBeTheRightOne(t *testing.T) {
+func TestBucketMisconfigurationIsDetected(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newBucketFixture(t)
 	a := s.join("agg-a", nil)
 	a.convert.Store(false)
-	a.take(0, 200)
-	s.pass(time.Hour, a)
-	if a.warns("audit-store"); s.Requests() != 0 {
+	a.receive(0, 200)
+	s.advanceAndSync(time.Hour, a)
+	if a.checkBucketWarning("audit-store"); s.Requests() != 0 {
 		t.Error("the bucket received requests while the audit-store feature was off, want none")
 	}
 
 	a.convert.Store(true)
-	s.pass(0, a)
-	a.take(200, 210)
+	s.advanceAndSync(0, a)
+	a.receive(200, 210)
 
 	other := s.join("agg-x", func(c *collect.Config) { c.Mesh = "other" })
 	a.restart(func(c *collect.Config) { c.Bucket.URL += "-typo" })
-	for m, text := range map[*member]string{other: `the audit log of mesh "m"`, a: "is missing objects that this aggregator stored"} {
+	for m, text := range map[*bucketAggregator]string{other: `the audit log of mesh "m"`, a: "is missing objects that this aggregator stored"} {
 		if err := m.Archive(t.Context()); err == nil {
 			t.Errorf("Archive with the wrong bucket succeeded, want the error %q", text)
 		}
-		m.warns(text)
-		m.refuses(text)
+		m.checkBucketWarning(text)
+		m.checkSearchFails(text)
 	}
 	if written := s.objects("agg-x"); len(written) != 0 {
 		t.Errorf("the aggregator of another mesh wrote %v to the bucket, want nothing", written)
@@ -361,26 +361,26 @@ func TestBucketMustBeTheRightOne(t *testing.T) {
 	stray := strings.NewReplacer("agg-a", "agg-y", "n1_", "n7_").Replace(s.objects(".parquet")[0].Name)
 	s.put(stray, []byte("of another mesh"))
 	a.restart(nil)
-	s.pass(0, a)
-	a.warns("no aggregator of this mesh has written")
-	a.has(0, 210)
+	s.advanceAndSync(0, a)
+	a.checkBucketWarning("no aggregator of this mesh has written")
+	a.checkRecords(0, 210)
 
 	// An aggregator that has lost its local records still serves the records in the bucket.
-	s.pass(time.Hour, a)
+	s.advanceAndSync(time.Hour, a)
 	a.Close()
 	os.RemoveAll(filepath.Join(a.dir, "n1"))
 	a.restart(nil)
-	s.pass(0, a)
-	a.take(210, 220)
-	a.has(0, 220)
+	s.advanceAndSync(0, a)
+	a.receive(210, 220)
+	a.checkRecords(0, 220)
 }
 
-func TestBucketMayBeCopiedOrLost(t *testing.T) {
+func TestBucketCanBeMovedOrReplacedAfterLoss(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newBucketFixture(t)
 	a := s.join("agg-a", nil)
-	a.take(0, 200)
-	s.pass(time.Hour, a)
+	a.receive(0, 200)
+	s.advanceAndSync(time.Hour, a)
 
 	for _, o := range s.objects() {
 		content := make([]byte, o.Size)
@@ -389,20 +389,20 @@ func TestBucketMayBeCopiedOrLost(t *testing.T) {
 	}
 
 	a.restart(func(c *collect.Config) { c.Bucket.URL += "/copy" })
-	s.pass(0, a)
-	a.has(0, 200)
+	s.advanceAndSync(0, a)
+	a.checkRecords(0, 200)
 
 	for _, o := range s.objects("copy/") {
 		s.client().Delete(t.Context(), o.Name)
 	}
-	s.ahead.Add(int64(time.Minute))
+	s.clockOffset.Add(int64(time.Minute))
 	a.Archive(t.Context())
-	a.refuses("is missing objects that this aggregator stored")
+	a.checkSearchFails("is missing objects that this aggregator stored")
 
-	a.take(200, 210)
+	a.receive(200, 210)
 	os.Remove(filepath.Join(a.dir, ".bucket"))
 	a.reopen(t)
-	s.pass(time.Hour, a)
+	s.advanceAndSync(time.Hour, a)
 
 	got := prove(t, listen(t, a.Aggregator))
 	if lost := got.Findings()[0]; lost.Kind != audit.FindingMissing || lost.To != 200 || got.Runs[0].Proved != 10 {
@@ -410,24 +410,24 @@ func TestBucketMayBeCopiedOrLost(t *testing.T) {
 	}
 }
 
-func TestBucketObjectsDoNotVanishUnnoticed(t *testing.T) {
+func TestBucketReportsMissingObjects(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newBucketFixture(t)
 	a, b := s.join("agg-a", nil), s.join("agg-b", nil)
-	a.take(0, 200)
-	s.pass(time.Hour, a, b)
+	a.receive(0, 200)
+	s.advanceAndSync(time.Hour, a, b)
 
 	o := s.objects(".parquet")[0]
 	content := make([]byte, o.Size)
 	must.Get(must.Get(s.client().Open(t.Context(), o)).ReadAt(content, 0))
 
 	s.client().Delete(t.Context(), o.Name)
-	b.refuses(o.Name)
-	s.pass(0, b)
-	b.warns("objects are missing")
+	b.checkSearchFails(o.Name)
+	s.advanceAndSync(0, b)
+	b.checkBucketWarning("objects are missing")
 
 	s.put(o.Name, content)
-	s.pass(time.Hour, b)
-	b.warns("")
-	b.has(0, 200)
+	s.advanceAndSync(time.Hour, b)
+	b.checkBucketWarning("")
+	b.checkRecords(0, 200)
 }

@@ -10,10 +10,10 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 )
 
-func TestEachWriteToTheBucketAsksForEncryption(t *testing.T) {
+func TestEveryBucketWriteRequestsServerSideEncryption(t *testing.T) {
 	t.Parallel()
 	const key = "arn:aws:kms:eu-west-1:111122223333:key/1234abcd"
-	s := newSite(t)
+	s := newBucketFixture(t)
 	if s.Real {
 		t.Skip("the real object storage under test has no KMS")
 	}
@@ -36,8 +36,8 @@ func TestEachWriteToTheBucketAsksForEncryption(t *testing.T) {
 	})
 
 	m := s.join("agg", func(c *collect.Config) { c.Keep = 24 * time.Hour })
-	m.take(0, 150)
-	s.pass(26*time.Hour, m)
+	m.receive(0, 150)
+	s.advanceAndSync(26*time.Hour, m)
 
 	for _, kind := range []string{"aggregators", "day=", "index", "deleted"} {
 		if _, ok := written.Load(kind[:3]); !ok {

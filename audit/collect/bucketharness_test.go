@@ -21,18 +21,18 @@ import (
 
 // bucketFixture holds a bucket, the clock of the aggregators that share it, and the audit log of one node.
 // Under `make e2e-apps`, the bucket is in a real SeaweedFS.
-type site struct {
+type bucketFixture struct {
 	*buckettest.Storage
-	t      *testing.T
-	bucket collect.Bucket
-	log    *writtenRun
-	ahead  atomic.Int64
-	left   sync.Map
+	t             *testing.T
+	bucket        collect.Bucket
+	log           *writtenRun
+	clockOffset   atomic.Int64
+	departedNodes sync.Map
 }
 
-func newSite(t *testing.T) *site {
+func newBucketFixture(t *testing.T) *bucketFixture {
 	t.Helper()
-	s := &site{Storage: buckettest.Start(t), t: t, log: &writtenRun{node: "n1",
+	s := &bucketFixture{Storage: buckettest.Start(t), t: t, log: &writtenRun{node: "n1",
 		run: audit.Run(time.Now().UnixMilli() << 16)}}
 	s.bucket = collect.Bucket{URL: "s3://" + buckettest.Bucket + "/mesh", Endpoint: s.Endpoint}
 	s.bucket.AccessKeyID.File, s.bucket.SecretAccessKey.File = s.KeyFile, s.SecretFile
@@ -45,21 +45,21 @@ func newSite(t *testing.T) *site {
 }
 
 // bucketAggregator is an aggregator that uses the bucket of a bucketFixture.
-type member struct {
-	*archiving
-	*site
+type bucketAggregator struct {
+	*archiveFixture
+	*bucketFixture
 	change func(*collect.Config)
 }
 
 // join starts an aggregator that uses the bucket. The name must begin with "agg".
-func (s *site) join(name string, change func(*collect.Config)) *member {
+func (s *bucketFixture) join(name string, change func(*collect.Config)) *bucketAggregator {
 	s.t.Helper()
-	m := &member{site: s, change: change}
-	m.archiving = newArchiving(s.t, func(c *collect.Config) {
+	m := &bucketAggregator{bucketFixture: s, change: change}
+	m.archiveFixture = newArchiveFixture(s.t, func(c *collect.Config) {
 		c.Node, c.Signer, c.Bucket = name, audit.SignWith(key(name)), s.bucket
-		c.Now = func() time.Time { return time.Now().Add(time.Duration(s.ahead.Load())) }
+		c.Now = func() time.Time { return time.Now().Add(time.Duration(s.clockOffset.Load())) }
 		c.Left = func(node string) bool {
-			_, left := s.left.Load(node)
+			_, left := s.departedNodes.Load(node)
 			return left
 		}
 		if m.change != nil {
@@ -71,7 +71,7 @@ func (s *site) join(name string, change func(*collect.Config)) *member {
 	return m
 }
 
-func (m *member) restart(change func(*collect.Config)) {
+func (m *bucketAggregator) restart(change func(*collect.Config)) {
 	m.t.Helper()
 	m.change = change
 	m.reopen(m.t)
@@ -79,11 +79,11 @@ func (m *member) restart(change func(*collect.Config)) {
 
 // advanceAndSync advances the clock by d, and then runs archiving and retention on the aggregators until
 // each has seen the others' changes.
-func (s *site) pass(d time.Duration, members ...*member) {
+func (s *bucketFixture) advanceAndSync(d time.Duration, members ...*bucketAggregator) {
 	s.t.Helper()
-	s.ahead.Add(int64(d))
+	s.clockOffset.Add(int64(d))
 	for range 3 {
-		s.ahead.Add(int64(31 * time.Second))
+		s.clockOffset.Add(int64(31 * time.Second))
 		for _, m := range members {
 			if err := m.Archive(s.t.Context()); err != nil {
 				s.t.Fatal(err)
@@ -95,17 +95,17 @@ func (s *site) pass(d time.Duration, members ...*member) {
 	}
 }
 
-func (m *member) take(from, to int) {
+func (m *bucketAggregator) receive(from, to int) {
 	m.t.Helper()
 	m.log.send(m.t, m.Aggregator, from, to)
 }
 
 // copyFrom copies the records that the other aggregator currently stores.
-func (m *member) copyFrom(other *member) {
+func (m *bucketAggregator) copyFrom(other *bucketAggregator) {
 	m.t.Helper()
 	cfg := collect.CopierConfig{Interval: 2 * time.Millisecond, AggregatorKey: public,
 		Admit: func(context.Context) error { return nil }, Peers: func() []string { return []string{"peer"} }}
-	l := &link{peer: &copying{copier: other.NewCopier(cfg)}}
+	l := &peerLink{peer: &copyingAggregator{copier: other.NewCopier(cfg)}}
 	cfg.Connect = func(string) (iapmeshv1.AuditCopyServiceClient, func(), error) { return l, func() {}, nil }
 
 	ctx, cancel := context.WithCancel(m.t.Context())
@@ -118,7 +118,7 @@ func (m *member) copyFrom(other *member) {
 
 // checkRecords fails the test unless this aggregator alone finds and proves the records with from ≤ seq <
 // to. Earlier records must be reported as deleted.
-func (m *member) has(from, to int) {
+func (m *bucketAggregator) checkRecords(from, to int) {
 	m.t.Helper()
 	for _, f := range []collect.Filter{{}, {User: "ana@example.com", Newest: true, Limit: 1000}} {
 		if got := paths(m.t, m.Aggregator, f); !slices.Equal(got, numbers(from, to)) {
@@ -142,7 +142,7 @@ func (m *member) has(from, to int) {
 }
 
 // checkSearchFails fails the test unless a search ends with an error that contains text.
-func (m *member) refuses(text string) {
+func (m *bucketAggregator) checkSearchFails(text string) {
 	m.t.Helper()
 	var err error
 	for _, err = range m.Records(m.t.Context(), collect.Filter{}) {
@@ -154,7 +154,7 @@ func (m *member) refuses(text string) {
 
 // checkBucketWarning fails the test unless BucketTrouble returns an error that contains text. If text is
 // empty, it expects no error.
-func (m *member) warns(text string) {
+func (m *bucketAggregator) checkBucketWarning(text string) {
 	m.t.Helper()
 	if _, err := m.BucketTrouble(); (err == nil) != (text == "") || err != nil && !strings.Contains(err.Error(), text) {
 		m.t.Errorf("BucketTrouble: got error %v, want %q", err, text)
@@ -162,7 +162,7 @@ func (m *member) warns(text string) {
 }
 
 // recordsOnDisk counts the local files that contain records.
-func (m *member) recordsOnDisk() int {
+func (m *bucketAggregator) recordsOnDisk() int {
 	m.t.Helper()
 	n := len(m.files(m.t, ".parquet")) + len(m.files(m.t, ".index"))
 	for _, path := range m.files(m.t, ".segment") {
@@ -173,20 +173,20 @@ func (m *member) recordsOnDisk() int {
 	return n
 }
 
-func (s *site) client() *objects.Bucket {
+func (s *bucketFixture) client() *objects.Bucket {
 	b := must.Get(objects.NewBucket(s.bucket))
 	s.t.Cleanup(b.Close)
 	return b
 }
 
 // objects lists the objects in the bucket whose names contain all of the given texts.
-func (s *site) objects(texts ...string) []objects.Object {
+func (s *bucketFixture) objects(texts ...string) []objects.Object {
 	return slices.DeleteFunc(must.Get(s.client().List(s.t.Context(), "")), func(o objects.Object) bool {
 		return slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(o.Name, text) })
 	})
 }
 
-func (s *site) put(name string, content []byte) {
+func (s *bucketFixture) put(name string, content []byte) {
 	s.t.Helper()
 	o := objects.Object{Name: name, Size: int64(len(content))}
 	if err := s.client().Put(s.t.Context(), o, bytes.NewReader(content)); err != nil {

@@ -7,20 +7,20 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 )
 
-func TestBucketSizeLeavesOutTheCopiesOnTheDisk(t *testing.T) {
+func TestBucketSizeLimitIgnoresLocalCopies(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newBucketFixture(t)
 	disk := func(c *collect.Config) { c.Bucket = collect.Bucket{} }
 	a, b := s.join("agg-a", disk), s.join("agg-b", disk)
 
-	b.take(0, 200)
+	b.receive(0, 200)
 	a.copyFrom(b)
-	a.take(200, 600)
+	a.receive(200, 600)
 	b.copyFrom(a)
-	s.pass(2*oneDay, a, b)
+	s.advanceAndSync(2*oneDay, a, b)
 
 	a.restart(nil)
-	s.pass(0, a)
+	s.advanceAndSync(0, a)
 	var size int64
 	for _, o := range s.objects() {
 		size += o.Size
@@ -29,7 +29,7 @@ func TestBucketSizeLeavesOutTheCopiesOnTheDisk(t *testing.T) {
 	// The limit has room for the whole log, but not for counting the records of agg-a twice.
 	limited := func(c *collect.Config) { c.KeepBytes = size * 19 / 10 }
 	a.restart(limited)
-	s.pass(0, a)
+	s.advanceAndSync(0, a)
 	b.restart(limited)
 	if err := b.Archive(t.Context()); err != nil { // this pass leaves the copies on disk until the next pass
 		t.Fatal(err)
@@ -43,26 +43,26 @@ func TestBucketSizeLeavesOutTheCopiesOnTheDisk(t *testing.T) {
 	}
 }
 
-func TestBucketKeepsAllForAnAggregatorWhoseRetentionIsGone(t *testing.T) {
+func TestBucketDeletesNothingWhileRetentionSettingIsMissing(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newBucketFixture(t)
 	short := func(c *collect.Config) { c.Keep = oneDay }
 	a, forever := s.join("agg-a", short), s.join("agg-b", nil)
-	s.pass(0, a, forever)
-	a.take(0, 200)
-	forever.take(200, 400)
-	s.pass(time.Hour, a, forever)
+	s.advanceAndSync(0, a, forever)
+	a.receive(0, 200)
+	forever.receive(200, 400)
+	s.advanceAndSync(time.Hour, a, forever)
 
 	s.client().Delete(t.Context(), s.objects("aggregators/", "/agg-b/")[0].Name)
-	s.pass(2*oneDay, a)
+	s.advanceAndSync(2*oneDay, a)
 	a.restart(short)
-	s.pass(0, a)
+	s.advanceAndSync(0, a)
 	if markers := s.objects("deleted/"); len(markers) != 0 {
 		t.Errorf("deletion markers in the bucket = %v, want none while the retention of agg-b is unknown", markers)
 	}
 
-	s.left.Store("agg-b", true)
-	if s.pass(0, a); len(s.objects("deleted/")) == 0 {
+	s.departedNodes.Store("agg-b", true)
+	if s.advanceAndSync(0, a); len(s.objects("deleted/")) == 0 {
 		t.Error("no deletion markers after agg-b left the mesh, want the old records deleted")
 	}
 }

@@ -40,13 +40,13 @@ func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
 	}
 	slices.Sort(columns)
 
-	s := newSite(t)
+	s := newBucketFixture(t)
 	a, b := s.join("agg-a", nil), s.join("agg-b", nil)
 	disk := s.join("agg-c", func(c *collect.Config) { c.Bucket = collect.Bucket{} })
-	a.take(0, 400)
-	b.take(300, 600) // 100 records are stored twice
-	disk.take(0, 600)
-	s.pass(time.Hour, a, b, disk)
+	a.receive(0, 400)
+	b.receive(300, 600) // 100 records are stored twice
+	disk.receive(0, 600)
+	s.advanceAndSync(time.Hour, a, b, disk)
 
 	// DuckDB would have to download an extension to read from S3, so the test downloads the objects itself.
 	fetched := t.TempDir()

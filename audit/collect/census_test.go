@@ -13,13 +13,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAProofSaysWhichAggregatorLacksRecords(t *testing.T) {
+func TestProofReportsRecordsMissingPerAggregator(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	all := slices.Concat(a, b)
 
 	for name, tc := range map[string]struct {
-		held  stretch
+		held  runFrames
 		lacks uint64
 	}{
 		"it has all":            {all, 0},
@@ -28,10 +28,10 @@ func TestAProofSaysWhichAggregatorLacksRecords(t *testing.T) {
 		"a whole run":           {a, 50},
 		"it has deleted them":   {slices.Concat(a.deletedBefore(t, 50), b.deletedBefore(t, 20)), 0},
 	} {
-		check := checkOf(holding{held: all})
+		check := checkOf(staticAggregator{held: all})
 		check.Aggregators = append(check.Aggregators,
 			collect.Source{Node: &iapmeshv1.Node{Id: "other", PublicKey: must.Get(public("other"))},
-				Client: holding{held: tc.held}})
+				Client: staticAggregator{held: tc.held}})
 
 		if p := check.Prove(t.Context()); !p.OK || p.Aggregators[0].Lacks != 0 || p.Aggregators[1].Lacks != tc.lacks {
 			t.Errorf("%s: error %v, aggregators %+v; want success, with the first lacking no records and the second lacking %d",
@@ -40,22 +40,22 @@ func TestAProofSaysWhichAggregatorLacksRecords(t *testing.T) {
 	}
 }
 
-func TestNoAggregatorLacksRecordsThatAreNew(t *testing.T) {
+func TestProofDoesNotCountRecentRecordsAsMissing(t *testing.T) {
 	t.Parallel()
-	check := fullCheck(t, indexed(t, nil))
+	check := fullCheck(t, indexedAggregator(t, nil))
 	check.Full, check.Aggregators = false, append(check.Aggregators,
-		collect.Source{Node: &iapmeshv1.Node{Id: "other", PublicKey: must.Get(public("other"))}, Client: holding{}})
+		collect.Source{Node: &iapmeshv1.Node{Id: "other", PublicKey: must.Get(public("other"))}, Client: staticAggregator{}})
 	if p := check.Prove(t.Context()); !p.OK || p.Aggregators[1].Lacks != 0 {
 		t.Errorf("Prove: error %v, aggregators %+v; want success, with the second aggregator lacking no records",
 			p.Err, p.Aggregators)
 	}
 }
 
-func TestAFullCheckFailsForWhatAnAggregatorOfTheLastReleaseLacks(t *testing.T) {
+func TestFullCheckFailsIfPreviousReleaseAggregatorLacksRecords(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
-	check := checkOf(silent{holding{held: slices.Concat(a, b)}})
-	check.Aggregators = append(check.Aggregators, collect.Source{Client: silent{holding{held: a}},
+	check := checkOf(clientWithoutQuery{staticAggregator{held: slices.Concat(a, b)}})
+	check.Aggregators = append(check.Aggregators, collect.Source{Client: clientWithoutQuery{staticAggregator{held: a}},
 		Node: &iapmeshv1.Node{Id: "other", Name: "other", PublicKey: must.Get(public("other"))}})
 	check.Full, check.Copies = true, true
 
@@ -65,9 +65,9 @@ func TestAFullCheckFailsForWhatAnAggregatorOfTheLastReleaseLacks(t *testing.T) {
 }
 
 // clientWithoutQuery is an aggregator client that does not support Query.
-type silent struct{ holding }
+type clientWithoutQuery struct{ staticAggregator }
 
-func (silent) Query(
+func (clientWithoutQuery) Query(
 	context.Context, *iapmeshv1.QueryRequest, ...grpc.CallOption,
 ) (iapmeshv1.AuditService_QueryClient, error) {
 	return nil, errors.ErrUnsupported

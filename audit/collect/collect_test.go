@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestATrailArrivesWholeAndProved(t *testing.T) {
+func TestShippedLogArrivesCompleteAndVerifies(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	agg := serve(t, dir)
@@ -44,7 +44,7 @@ func TestATrailArrivesWholeAndProved(t *testing.T) {
 
 // When a node stops, the aggregator must have every record that the node wrote before. If no aggregator is
 // connected, the node stops without waiting.
-func TestATrailIsShippedToItsEnd(t *testing.T) {
+func TestShipperDrainsSpoolOnShutdown(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
@@ -136,7 +136,7 @@ func TestBrokenStreamsAndRestartsStoreEachRecordOnce(t *testing.T) {
 	}
 }
 
-func TestWhatWasNotProvedWhenTheAggregatorDiedIsSentAgain(t *testing.T) {
+func TestAggregatorDiscardsUnprovedRecordsAfterCrash(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
 	agg := serve(t, store)
@@ -200,7 +200,7 @@ func segmentWith(t testing.TB, dir, node, text string) (file string, data []byte
 	return "", nil
 }
 
-func TestAChangedStoreIsFound(t *testing.T) {
+func TestVerifyStoreDetectsModifiedSegments(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
 	agg := serve(t, store)
@@ -257,7 +257,7 @@ func TestAChangedStoreIsFound(t *testing.T) {
 
 // A node that switches aggregators leaves part of its audit log on each. Neither aggregator has the
 // complete log, but together they do.
-func TestAggregatorsAreJudgedTogether(t *testing.T) {
+func TestVerificationCombinesLogsOfSeveralAggregators(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
 	first, second := serve(t, store), serve(t, t.TempDir())
@@ -305,7 +305,7 @@ func TestAggregatorsAreJudgedTogether(t *testing.T) {
 	}
 }
 
-func TestAQueryFollows(t *testing.T) {
+func TestFollowQueryReturnsNewRecords(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func output(text string) audit.Record {
+func outputEvent(text string) audit.Record {
 	r := audit.Record{Kind: audit.KindOutcome, RequestID: "r0", Route: "billing",
 		Actor:  audit.Actor{Subject: "okta/1", Email: "ana@example.com", ProvisioningKey: "key1"},
 		Detail: map[string]string{audit.DetailEvent: audit.EventOutput}}
@@ -22,16 +22,16 @@ func output(text string) audit.Record {
 }
 
 // bodyCollector collects the bodies of fetched frames.
-type fetched struct{ bodies []byte }
+type bodyCollector struct{ bodies []byte }
 
-func (f *fetched) Add(_ string, frame audit.Frame) { f.bodies = append(f.bodies, frame.Body...) }
-func (*fetched) Damaged(string, audit.Run, string) {}
+func (f *bodyCollector) Add(_ string, frame audit.Frame) { f.bodies = append(f.bodies, frame.Body...) }
+func (*bodyCollector) Damaged(string, audit.Run, string) {}
 
-func TestTheLogIsProvedWithoutContent(t *testing.T) {
+func TestLogVerifiesWithoutRecordContent(t *testing.T) {
 	t.Parallel()
 	s := serve(t, t.TempDir())
 	n := start(t, "eu", t.TempDir(), func() *server { return s })
-	piece := output("secret")
+	piece := outputEvent("secret")
 	n.append(t, append(decisions(0, 1), piece)...)
 	if err := n.shipper.Drain(t.Context()); err != nil {
 		t.Fatal(err)
@@ -55,7 +55,7 @@ func TestTheLogIsProvedWithoutContent(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var got fetched
+	var got bodyCollector
 	if err := collect.ReadFetch(stream.Recv, &got); err != nil ||
 		!bytes.Contains(got.bodies, []byte(piece.ContentHash+`"}`)) {
 		t.Errorf("Fetch returned %s, error %v; want the record to end after its content hash", got.bodies, err)
@@ -63,12 +63,12 @@ func TestTheLogIsProvedWithoutContent(t *testing.T) {
 }
 
 // The log alternates between decisions and events, and is stored in an indexed pack.
-func TestOnlyAQueryForEventsShowsThem(t *testing.T) {
+func TestEventsAppearOnlyInEventQueries(t *testing.T) {
 	t.Parallel()
-	a, now := newArchiving(t, nil), time.Now()
+	a, now := newArchiveFixture(t, nil), time.Now()
 	w := &writtenRun{node: "n1", run: audit.Run(now.UnixMilli() << 16)}
 	for _, r := range decisions(0, 20) {
-		for _, r := range []audit.Record{r, output("secret")} {
+		for _, r := range []audit.Record{r, outputEvent("secret")} {
 			r.Time = now.Add(time.Duration(len(w.bodies)))
 			r.Actor.ProvisioningKey, r.Actor.MintingProvisioningKey = "", "key-n1"
 			w.bodies = append(w.bodies, r.AppendWithContent(nil))
@@ -111,12 +111,12 @@ func TestOnlyAQueryForEventsShowsThem(t *testing.T) {
 // The second aggregator copies the log and stores it in the bucket. The third has only the bucket.
 func TestContentSurvivesCopiesAndTheBucket(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
-	piece := output("secret\xff")
+	s := newBucketFixture(t)
+	piece := outputEvent("secret\xff")
 	piece.Time, piece.Actor.ProvisioningKey = time.Now(), "key-n1"
 	s.log.bodies[20] = piece.AppendWithContent(nil)
 
-	hasIt := func(where string, m *member) {
+	checkContent := func(where string, m *bucketAggregator) {
 		t.Helper()
 		events := entries(t, m.Aggregator, collect.Filter{Kind: collect.Events, RequestID: "r0"})
 		if len(events) != 1 || !cmp.Equal(events[0].Record.Content, piece.Content) {
@@ -128,15 +128,15 @@ func TestContentSurvivesCopiesAndTheBucket(t *testing.T) {
 	}
 
 	a, b := s.join("agg-a", nil), s.join("agg-b", nil)
-	s.pass(0, a, b)
-	a.take(0, 40)
+	s.advanceAndSync(0, a, b)
+	a.receive(0, 40)
 	b.copyFrom(a)
-	hasIt("the copy", b)
+	checkContent("the copy", b)
 
-	s.pass(time.Hour, b)
-	s.left.Store("agg-a", true)
-	s.pass(0, b)
+	s.advanceAndSync(time.Hour, b)
+	s.departedNodes.Store("agg-a", true)
+	s.advanceAndSync(0, b)
 	c := s.join("agg-c", nil)
-	s.pass(0, c)
-	hasIt("the bucket", c)
+	s.advanceAndSync(0, c)
+	checkContent("the bucket", c)
 }

@@ -36,7 +36,7 @@ func numberedRun(n int) *writtenRun {
 
 // requireRecords fails the test unless the store contains and proves the records of numberedRun with from ≤
 // seq < to, each exactly once.
-func (a *archiving) holds(t *testing.T, when string, from, to int) {
+func (a *archiveFixture) requireRecords(t *testing.T, when string, from, to int) {
 	t.Helper()
 	if got := paths(t, a.Aggregator, collect.Filter{User: "ana@example.com"}); !slices.Equal(got, numbers(from, to)) {
 		t.Fatalf("%s: found %d records, want the records from %d to %d", when, len(got), from, to)
@@ -49,28 +49,28 @@ func (a *archiving) holds(t *testing.T, when string, from, to int) {
 
 // hookedStore calls step before and after each change to the store. If step returns an error, the change
 // fails.
-type watched struct {
+type hookedStore struct {
 	objects.Store
 	step func() error
 }
 
-func (w watched) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
+func (w hookedStore) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
 	if err := w.step(); err != nil {
 		return err
 	}
 	return errors.Join(w.Store.Put(ctx, o, content), w.step())
 }
 
-func (w watched) Delete(ctx context.Context, name string) error {
+func (w hookedStore) Delete(ctx context.Context, name string) error {
 	if err := w.step(); err != nil {
 		return err
 	}
 	return errors.Join(w.Store.Delete(ctx, name), w.step())
 }
 
-func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
+func TestStoreConvertsToPacksOnlyOnceEnabled(t *testing.T) {
 	t.Parallel()
-	a, w := newArchiving(t, nil), numberedRun(400)
+	a, w := newArchiveFixture(t, nil), numberedRun(400)
 	w.send(t, a.Aggregator, 0, 300)
 
 	format := func() string { return string(must.Get(os.ReadFile(filepath.Join(a.dir, ".format")))) }
@@ -96,7 +96,7 @@ func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	a.holds(t, "after a restart", 0, 400)
+	a.requireRecords(t, "after a restart", 0, 400)
 	if open := a.files(t, ".segment"); len(open) != 1 || must.Get(os.Stat(open[0])).Size() > 500 {
 		t.Errorf("segments = %v, want one of at most 500 bytes: the stopped node's last segment should be converted", open)
 	}
@@ -113,30 +113,30 @@ func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
 	}
 }
 
-func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
+func TestConversionSurvivesCrashOrFullDiskAtAnyStep(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
 	const records = 1000 // enough segments for a merge
-	a, w := newArchiving(t, nil), numberedRun(records+1)
+	a, w := newArchiveFixture(t, nil), numberedRun(records+1)
 	w.send(t, a.Aggregator, 0, records)
 
 	steps, fails := 0, 1
 	a.WrapArchive(func(s objects.Store) objects.Store {
-		return watched{s, func() error {
+		return hookedStore{s, func() error {
 			// Every pack goes through the same steps, so only a sample of the later steps is checked.
 			if steps++; steps < 12 || steps%9 == 0 {
-				crashed := &archiving{dir: t.TempDir()}
+				crashed := &archiveFixture{dir: t.TempDir()}
 				if err := os.CopyFS(crashed.dir, os.DirFS(a.dir)); err != nil {
 					t.Fatal(err)
 				}
 				crashed.reopen(t)
 				defer crashed.Close()
-				crashed.holds(t, fmt.Sprint("after a crash at step ", steps), 0, records)
+				crashed.requireRecords(t, fmt.Sprint("after a crash at step ", steps), 0, records)
 				if steps < 12 && steps%2 == 0 {
 					w.send(t, crashed.Aggregator, records, records+1)
 					crashed.archive(t, 0)
-					crashed.holds(t, fmt.Sprint("converted after a crash at step ", steps), 0, records+1)
+					crashed.requireRecords(t, fmt.Sprint("converted after a crash at step ", steps), 0, records+1)
 				}
 			}
 			if steps == fails*(fails+1)/2 { // each attempt fails one step later than the previous one
@@ -153,7 +153,7 @@ func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
 		if err = a.Archive(t.Context()); err != nil && !errors.Is(err, syscall.ENOSPC) {
 			t.Fatal(err)
 		}
-		a.holds(t, fmt.Sprint("after a full disk at step ", steps), 0, records)
+		a.requireRecords(t, fmt.Sprint("after a full disk at step ", steps), 0, records)
 	}
 
 	if fails < 6 || len(a.files(t, ".segment")) != 1 {
@@ -163,9 +163,9 @@ func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
 }
 
 // corruptingStore flips a bit in the record column of each pack that it stores.
-type garbling struct{ objects.Store }
+type corruptingStore struct{ objects.Store }
 
-func (g garbling) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
+func (g corruptingStore) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
 	data := must.Get(io.ReadAll(io.NewSectionReader(content, 0, o.Size)))
 	f := must.Get(parquet.OpenFile(content, o.Size))
 	for _, column := range f.Metadata().RowGroups[0].Columns {
@@ -176,23 +176,23 @@ func (g garbling) Put(ctx context.Context, o objects.Object, content io.ReaderAt
 	return g.Store.Put(ctx, o, bytes.NewReader(data))
 }
 
-func TestASegmentStaysIfItsPackDiffers(t *testing.T) {
+func TestConversionKeepsSegmentIfPackIsCorrupted(t *testing.T) {
 	t.Parallel()
-	a := newArchiving(t, nil)
+	a := newArchiveFixture(t, nil)
 	numberedRun(150).send(t, a.Aggregator, 0, 150)
-	a.WrapArchive(func(s objects.Store) objects.Store { return garbling{s} })
+	a.WrapArchive(func(s objects.Store) objects.Store { return corruptingStore{s} })
 	a.convert.Store(true)
 
 	if err := a.Archive(t.Context()); err == nil || len(a.files(t, ".parquet")) > 0 {
 		t.Errorf("Archive: error %v, packs %v; want an error and no packs", err, a.files(t, ".parquet"))
 	}
-	a.holds(t, "afterwards", 0, 150)
+	a.requireRecords(t, "afterwards", 0, 150)
 }
 
-func TestRecordsAreFoundFollowedAndExportedWhileTheyAreConverted(t *testing.T) {
+func TestSearchFollowAndExportWorkDuringConversion(t *testing.T) {
 	t.Parallel()
 	const records = 1200
-	a, w := newArchiving(t, nil), numberedRun(records)
+	a, w := newArchiveFixture(t, nil), numberedRun(records)
 	w.send(t, a.Aggregator, 0, 400)
 	a.convert.Store(true)
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -230,7 +230,7 @@ func TestRecordsAreFoundFollowedAndExportedWhileTheyAreConverted(t *testing.T) {
 		if got := entries(t, a.Aggregator, collect.Filter{Route: "billing", Newest: true, Limit: 150}); len(got) != 150 ||
 			got[0].Matches != uint64(sent+100) || got[0].Record.Path != fmt.Sprint(sent-50) {
 			t.Errorf("after %d records, the search for the newest returned %v; want the last 150 and the total as the match count",
-				sent+100, brief(got))
+				sent+100, summarizeEntries(got))
 		}
 		step.Wait()
 	}
@@ -242,9 +242,9 @@ func TestRecordsAreFoundFollowedAndExportedWhileTheyAreConverted(t *testing.T) {
 	}
 }
 
-func TestRetentionDeletesPacksAndWhatTheIndexHasOfThem(t *testing.T) {
+func TestRetentionDeletesPacksAndTheirIndexEntries(t *testing.T) {
 	t.Parallel()
-	a, w := newArchiving(t, func(c *collect.Config) { c.Keep = 72 * time.Hour }), numberedRun(1100)
+	a, w := newArchiveFixture(t, func(c *collect.Config) { c.Keep = 72 * time.Hour }), numberedRun(1100)
 	w.bodies[0] = bytes.Replace(w.bodies[0], []byte("okta/1"), []byte("zzz/has-left"), 1)
 	w.send(t, a.Aggregator, 0, 1100)
 	old := a.files(t, ".segment")[:3]
@@ -254,7 +254,7 @@ func TestRetentionDeletesPacksAndWhatTheIndexHasOfThem(t *testing.T) {
 		}
 	}
 
-	named := func() bool {
+	indexContainsUser := func() bool {
 		return slices.ContainsFunc(a.files(t, ".index"), func(path string) bool {
 			return bytes.Contains(must.Get(os.ReadFile(path)), []byte("has-left"))
 		})
@@ -262,7 +262,7 @@ func TestRetentionDeletesPacksAndWhatTheIndexHasOfThem(t *testing.T) {
 
 	a.archive(t, 0)
 	packs := len(a.files(t, ".parquet"))
-	if a.reopen(t); !named() {
+	if a.reopen(t); !indexContainsUser() {
 		t.Fatal("the index does not contain the user before the deletion, want it to")
 	}
 
@@ -271,23 +271,23 @@ func TestRetentionDeletesPacksAndWhatTheIndexHasOfThem(t *testing.T) {
 			err, len(a.files(t, ".parquet")), packs)
 	}
 	first := int(entries(t, a.Aggregator, collect.Filter{Limit: 1})[0].ID.Seq)
-	a.holds(t, "after the deletion", first, 1100)
+	a.requireRecords(t, "after the deletion", first, 1100)
 
 	a.archive(t, 0) // updates the index at once, because it was written before the restart
-	if a.archive(t, 2*time.Minute); named() || first < 200 {
+	if a.archive(t, 2*time.Minute); indexContainsUser() || first < 200 {
 		t.Errorf("first remaining record = %d, want at least 200 and the deleted record's user removed from the index",
 			first)
 	}
 
 	a.reopen(t)
-	a.holds(t, "after a restart", first, 1100)
+	a.requireRecords(t, "after a restart", first, 1100)
 }
 
-func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
+func TestFullCheckDetectsIndexThatHidesRecord(t *testing.T) {
 	t.Parallel()
 	// Create two stores whose packs have the same name but differ in the user of one record.
-	honest, other, w, written := newArchiving(t, nil), newArchiving(t, nil), numberedRun(50), time.Now()
-	for _, a := range []*archiving{honest, other} {
+	honest, other, w, written := newArchiveFixture(t, nil), newArchiveFixture(t, nil), numberedRun(50), time.Now()
+	for _, a := range []*archiveFixture{honest, other} {
 		w.send(t, a.Aggregator, 0, 50)
 		if err := os.Chtimes(a.files(t, ".segment")[0], time.Time{}, written); err != nil {
 			t.Fatal(err)
@@ -313,7 +313,7 @@ func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
 			p.Err, p.Searches)
 	}
 
-	honest.holds(t, "without the wrong index", 0, 50)
+	honest.requireRecords(t, "without the wrong index", 0, 50)
 	honest.archive(t, 0)
 	if check, err := honest.CheckIndex(t.Context(), nil); err != nil || check.Checked != 1 || check.Wrong != nil {
 		t.Errorf("CheckIndex after the rebuild = %+v, %v; want 1 pack checked and none wrong", check, err)
@@ -321,9 +321,9 @@ func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
 }
 
 // An old record from one node does not prove that the other nodes' records from that time still exist.
-func TestLastOpenedKnowsNothingBeforeADeletion(t *testing.T) {
+func TestLastOpenedReportsLogCompleteOnlySinceLastDeletion(t *testing.T) {
 	t.Parallel()
-	a, w := newArchiving(t, func(c *collect.Config) { c.KeepBytes = 50 << 10 }), numberedRun(300)
+	a, w := newArchiveFixture(t, func(c *collect.Config) { c.KeepBytes = 50 << 10 }), numberedRun(300)
 	w.send(t, a.Aggregator, 0, 300)
 	if err := os.Chtimes(a.files(t, ".segment")[0], time.Time{}, time.Now().Add(-time.Minute)); err != nil {
 		t.Fatal(err)

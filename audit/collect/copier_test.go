@@ -16,22 +16,22 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAggregatorsCopyWhatTheyLack(t *testing.T) {
+func TestAggregatorsCopyMissingRecordsFromEachOther(t *testing.T) {
 	t.Parallel()
-	log := written(t, run, 80, "", nil)
+	log := newRunFrames(t, run, 80, "", nil)
 	a, b := startCopying(t, "agg-a", t.TempDir(), retention{}), startCopying(t, "agg-b", t.TempDir(), retention{})
 
 	// The node switched aggregators twice. Aggregator b received some records again, under different
 	// checkpoints.
-	a.take(t, log.part(0, 30))
-	b.take(t, slices.DeleteFunc(log.part(20, 50), func(f audit.Frame) bool {
+	a.receive(t, log.part(0, 30))
+	b.receive(t, slices.DeleteFunc(log.part(20, 50), func(f audit.Frame) bool {
 		return f.Kind != audit.RecordFrame && (f.Seq == 30 || f.Seq == 40)
 	}))
-	a.take(t, log.part(50, 60))
+	a.receive(t, log.part(50, 60))
 
-	toA, toB := b.from(t, &link{peer: a}), a.from(t, &link{peer: b})
-	a.proves(t, 60)
-	b.proves(t, 60)
+	toA, toB := b.copyFromPeer(t, &peerLink{peer: a}), a.copyFromPeer(t, &peerLink{peer: b})
+	a.checkProved(t, 60)
+	b.checkProved(t, 60)
 
 	toA.settle(t)
 	toB.settle(t)
@@ -41,9 +41,9 @@ func TestAggregatorsCopyWhatTheyLack(t *testing.T) {
 	}
 
 	for next := uint64(70); next <= 80; next += 10 {
-		a.take(t, log.part(next-10, next))
+		a.receive(t, log.part(next-10, next))
 		toA.settle(t)
-		b.proves(t, next)
+		b.checkProved(t, next)
 	}
 	if got := b.metric("copied_records_total"); got != 50 {
 		t.Errorf("copied_records_total of b = %v, want the 50 records that it lacked", got)
@@ -53,18 +53,18 @@ func TestAggregatorsCopyWhatTheyLack(t *testing.T) {
 	b.end()
 	b = startCopying(t, "agg-b", b.dir, retention{})
 	c := startCopying(t, "agg-c", t.TempDir(), retention{})
-	c.from(t, &link{peer: b})
-	c.proves(t, 80)
+	c.copyFromPeer(t, &peerLink{peer: b})
+	c.checkProved(t, 80)
 }
 
-func TestCopiesAreFoundAndCountedApart(t *testing.T) {
+func TestCopiesAreSearchableButCountedSeparately(t *testing.T) {
 	t.Parallel()
-	log := written(t, run, 40, "", nil)
+	log := newRunFrames(t, run, 40, "", nil)
 	a, b := startCopying(t, "agg-a", t.TempDir(), retention{}), startCopying(t, "agg-b", t.TempDir(), retention{})
-	a.take(t, log.part(10, 40))
-	b.take(t, log.part(0, 10))
+	a.receive(t, log.part(10, 40))
+	b.receive(t, log.part(0, 10))
 	a.archive(t)
-	b.from(t, &link{peer: a})
+	b.copyFromPeer(t, &peerLink{peer: a})
 
 	for range 2 { // first with segments, then with packs
 		var last collect.Entry
@@ -82,25 +82,25 @@ func TestCopiesAreFoundAndCountedApart(t *testing.T) {
 				t.Errorf("Summarize with Copies=%v ends at record %d, want %d", copies, got, size)
 			}
 		}
-		b.proves(t, 40)
+		b.checkProved(t, 40)
 		b.archive(t)
 	}
 
 	var exported receiver
 	export(t, b.Aggregator, exported.send)
-	b.take(t, written(t, run+1, 10, "next ", nil)) // the next run is exported only after all of the first run
+	b.receive(t, newRunFrames(t, run+1, 10, "next ", nil)) // the next run is exported only after all of the first run
 	eventually(t, "the next run is exported", func() bool { return slices.Contains(exported.paths("n1"), "next 9") })
 	if got := exported.paths("n1"); slices.Contains(got, "10") || !slices.Contains(got, "9") {
 		t.Errorf("exported paths = %v, want the aggregator's own records and no copies", got)
 	}
 }
 
-func TestCopiesOfOldRecordsAreNotPackedWhileMoreMayCome(t *testing.T) {
+func TestCopiesOfOldRecordsAreNotPackedImmediately(t *testing.T) {
 	t.Parallel()
 	a, now := startCopying(t, "agg-a", t.TempDir(), retention{}), time.Now().Add(day)
 	b := startCopying(t, "agg-b", t.TempDir(), retention{now: func() time.Time { return now }})
-	a.take(t, written(t, run, 10, "", nil))
-	b.from(t, &link{peer: a})
+	a.receive(t, newRunFrames(t, run, 10, "", nil))
+	b.copyFromPeer(t, &peerLink{peer: a})
 
 	err := b.Archive(t.Context())
 	if packs := must.Get(filepath.Glob(filepath.Join(b.dir, "archive", "day=*"))); err != nil || len(packs) > 0 {
@@ -108,24 +108,24 @@ func TestCopiesOfOldRecordsAreNotPackedWhileMoreMayCome(t *testing.T) {
 	}
 }
 
-func TestAnAggregatorWithAnOldDiskGetsItsOwnRecordsBack(t *testing.T) {
+func TestAggregatorRestoredFromOldDiskRecoversItsRecords(t *testing.T) {
 	t.Parallel()
-	log, old := written(t, run, 40, "", nil), t.TempDir()
+	log, old := newRunFrames(t, run, 40, "", nil), t.TempDir()
 	a, b := startCopying(t, "agg-a", t.TempDir(), retention{}), startCopying(t, "agg-b", t.TempDir(), retention{})
-	a.take(t, log.part(0, 10))
+	a.receive(t, log.part(0, 10))
 	if err := os.CopyFS(old, os.DirFS(a.dir)); err != nil {
 		t.Fatal(err)
 	}
 
-	a.take(t, log.part(10, 30))
-	toA := b.from(t, &link{peer: a})
+	a.receive(t, log.part(10, 30))
+	toA := b.copyFromPeer(t, &peerLink{peer: a})
 
 	a = startCopying(t, "agg-a", old, retention{})
-	a.take(t, log.part(30, 40))
-	a.proves(t, 20, audit.FindingMissing)
+	a.receive(t, log.part(30, 40))
+	a.checkProved(t, 20, audit.FindingMissing)
 
-	a.from(t, &link{peer: b})
-	a.proves(t, 40)
+	a.copyFromPeer(t, &peerLink{peer: b})
+	a.checkProved(t, 40)
 
 	position := must.Get(toA.ListRanges(t.Context(), nil)).Position
 	list := must.Get(a.copier.ListRanges(t.Context(), &iapmeshv1.ListRangesRequest{Position: position}))
@@ -134,11 +134,11 @@ func TestAnAggregatorWithAnOldDiskGetsItsOwnRecordsBack(t *testing.T) {
 	}
 }
 
-func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
+func TestCopierRejectsForgedOrInvalidPeerData(t *testing.T) {
 	t.Parallel()
-	log := written(t, run, 30, "", nil)
+	log := newRunFrames(t, run, 30, "", nil)
 	honest := startCopying(t, "agg-a", t.TempDir(), retention{})
-	honest.take(t, log)
+	honest.receive(t, log)
 	stored := log.countersigned("agg-a", time.Now())
 
 	notes := func(change func(note []byte) []byte) []byte {
@@ -169,7 +169,7 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 		answer func(n int) []byte
 		proved uint64 // number of the peer's records that must be stored and proved
 	}{
-		"a changed record":       {messages(stored.changed(25).frames()), 20},
+		"a changed record":       {messages(stored.withChangedRecord(25).frames()), 20},
 		"a missing record":       {messages(stored.without(25).frames()), 20},
 		"another node's key":     {messages(signed("n2", func(*audit.Checkpoint) {})), 0},
 		"another mesh":           {messages(signed("n1", func(c *audit.Checkpoint) { c.Mesh = "other" })), 0},
@@ -187,8 +187,8 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			b := startCopying(t, "agg-b", t.TempDir(), retention{})
-			liar := b.from(t, &link{peer: honest, instead: tc.answer})
-			b.proves(t, tc.proved)
+			liar := b.copyFromPeer(t, &peerLink{peer: honest, fakeReply: tc.answer})
+			b.checkProved(t, tc.proved)
 
 			b.ahead.Store(int64(time.Minute))
 			liar.settle(t)
@@ -196,8 +196,8 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 				t.Errorf("Behind() = %v, want one peer with an error", behind)
 			}
 
-			b.from(t, &link{peer: honest})
-			b.proves(t, 30)
+			b.copyFromPeer(t, &peerLink{peer: honest})
+			b.checkProved(t, 30)
 			eventually(t, "the copier is no longer behind any peer", func() bool { return len(b.copier.Behind()) == 0 })
 		})
 	}
@@ -213,17 +213,17 @@ func endlessRecords(edge audit.Frame) func(int) []byte {
 	}
 }
 
-func TestDamageOnThePeersDiskHoldsUpNothingElse(t *testing.T) {
+func TestCopierSkipsRecordsDamagedOnPeer(t *testing.T) {
 	t.Parallel()
 	a, b := startCopying(t, "agg-a", t.TempDir(), retention{}), startCopying(t, "agg-b", t.TempDir(), retention{})
-	a.take(t, written(t, run, 30, "", nil))
+	a.receive(t, newRunFrames(t, run, 30, "", nil))
 	file, data := segmentWith(t, a.dir, "n1", `"path":"15"`)
 	if err := os.WriteFile(file, bytes.Replace(data, []byte(`"15"`), []byte(`"xx"`), 1), 0o600); err != nil {
 		t.Fatal(err)
 	}
 
-	toA := b.from(t, &link{peer: a})
-	b.proves(t, 20, audit.FindingMissing)
+	toA := b.copyFromPeer(t, &peerLink{peer: a})
+	b.checkProved(t, 20, audit.FindingMissing)
 
 	b.ahead.Store(int64(time.Minute))
 	toA.settle(t)
@@ -235,16 +235,16 @@ func TestDamageOnThePeersDiskHoldsUpNothingElse(t *testing.T) {
 	}
 }
 
-func TestARevokedAggregatorGetsNoMoreCopies(t *testing.T) {
+func TestRevokedAggregatorCannotFetchCopies(t *testing.T) {
 	t.Parallel()
 	a := startCopying(t, "agg-a", t.TempDir(), retention{})
-	a.take(t, written(t, run, 30, strings.Repeat("x", 20_000), nil))
+	a.receive(t, newRunFrames(t, run, 30, strings.Repeat("x", 20_000), nil))
 
 	req := &iapmeshv1.FetchRangesRequest{Node: "n1", Run: run.String(),
 		Ranges: []*iapmeshv1.RecordRange{{Next: 30}}}
 	for admitted, want := range []int{0, 0, 1} { // want counts messages; the call is authorized once, and then again for each message
 		a.admitted.Store(int64(admitted))
-		answer := &fetching{ctx: t.Context()}
+		answer := &rangesServerStream{ctx: t.Context()}
 		err := fault.FromStatus(a.copier.FetchRanges(req, answer))
 		if !fault.Is(err, fault.Denied) || len(answer.messages) != want {
 			t.Errorf("FetchRanges revoked after %d authorizations: got %d messages and error %v, want %d and Denied",
@@ -259,13 +259,13 @@ func TestARevokedAggregatorGetsNoMoreCopies(t *testing.T) {
 
 // aggregatorWithFourSegments returns an aggregator with four segments of ten records each, received 30, 20
 // and 10 days ago, and now.
-func fourFiles(t *testing.T, keep time.Duration) *copying {
+func aggregatorWithFourSegments(t *testing.T, keep time.Duration) *copyingAggregator {
 	t.Helper()
-	a, log := startCopying(t, "agg-a", t.TempDir(), retention{keep: keep}), written(t, run, 40, "", nil)
+	a, log := startCopying(t, "agg-a", t.TempDir(), retention{keep: keep}), newRunFrames(t, run, 40, "", nil)
 	for i := range 4 {
 		ago := time.Duration(3-i) * 10 * day
 		a.ahead.Store(int64(-ago))
-		a.take(t, log.part(uint64(10*i), uint64(10*i+10)))
+		a.receive(t, log.part(uint64(10*i), uint64(10*i+10)))
 		if err := os.Chtimes(segmentsOf(t, a.dir, "n1")[i], time.Time{}, time.Now().Add(-ago)); err != nil {
 			t.Fatal(err)
 		}
@@ -275,9 +275,9 @@ func fourFiles(t *testing.T, keep time.Duration) *copying {
 
 func TestCopiesExpireWithTheirRecords(t *testing.T) {
 	t.Parallel()
-	a, b := fourFiles(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{keep: 25 * day})
-	toA := b.from(t, &link{peer: a})
-	b.proves(t, 30, audit.FindingDeleted)
+	a, b := aggregatorWithFourSegments(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{keep: 25 * day})
+	toA := b.copyFromPeer(t, &peerLink{peer: a})
+	b.checkProved(t, 30, audit.FindingDeleted)
 
 	var wanted int64
 	for _, file := range segmentsOf(t, a.dir, "n1")[1:] {
@@ -290,65 +290,65 @@ func TestCopiesExpireWithTheirRecords(t *testing.T) {
 	b.archive(t)
 	b.ahead.Store(int64(6 * day))
 	deleteOld(t, b.Aggregator)
-	b.proves(t, 20, audit.FindingDeleted, audit.FindingDeleted)
+	b.checkProved(t, 20, audit.FindingDeleted, audit.FindingDeleted)
 
 	b.end()
 	b = startCopying(t, "agg-b", b.dir, retention{})
-	if toA = b.from(t, &link{peer: a}); toA.fetches.Load() > 0 {
+	if toA = b.copyFromPeer(t, &peerLink{peer: a}); toA.fetches.Load() > 0 {
 		t.Error("the copier fetched deleted records again after a restart, want no fetches")
 	}
 }
 
-func TestNothingIsCopiedThatAFullStoreWouldDelete(t *testing.T) {
+func TestFullStoreDoesNotCopyRecordsItWouldDelete(t *testing.T) {
 	t.Parallel()
-	a, b := fourFiles(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{bytes: 1})
-	b.take(t, written(t, run+1, 10, "", nil))
+	a, b := aggregatorWithFourSegments(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{bytes: 1})
+	b.receive(t, newRunFrames(t, run+1, 10, "", nil))
 	if err := os.Chtimes(segmentsOf(t, b.dir, "n1")[0], time.Time{}, time.Now().Add(-5*day)); err != nil {
 		t.Fatal(err)
 	}
 
 	deleteOld(t, b.Aggregator)
-	b.from(t, &link{peer: a})
-	b.proves(t, 10, audit.FindingDeleted, audit.FindingDeleted)
+	b.copyFromPeer(t, &peerLink{peer: a})
+	b.checkProved(t, 10, audit.FindingDeleted, audit.FindingDeleted)
 }
 
-func TestWhatOnePeerHasDeletedComesFromAnother(t *testing.T) {
+func TestRecordsDeletedByOnePeerAreCopiedFromAnother(t *testing.T) {
 	t.Parallel()
-	a, long := fourFiles(t, 15*day), startCopying(t, "agg-b", t.TempDir(), retention{})
-	toA := long.from(t, &link{peer: a})
+	a, long := aggregatorWithFourSegments(t, 15*day), startCopying(t, "agg-b", t.TempDir(), retention{})
+	toA := long.copyFromPeer(t, &peerLink{peer: a})
 	deleteOld(t, a.Aggregator)
 	toA.settle(t)
-	long.proves(t, 40)
+	long.checkProved(t, 40)
 
 	c := startCopying(t, "agg-c", t.TempDir(), retention{})
-	c.from(t, &link{peer: a})
-	c.proves(t, 20, audit.FindingDeleted)
+	c.copyFromPeer(t, &peerLink{peer: a})
+	c.checkProved(t, 20, audit.FindingDeleted)
 	d := startCopying(t, "agg-d", t.TempDir(), retention{})
-	d.from(t, &link{peer: c})
-	d.proves(t, 20, audit.FindingDeleted)
+	d.copyFromPeer(t, &peerLink{peer: c})
+	d.checkProved(t, 20, audit.FindingDeleted)
 
-	c.from(t, &link{peer: long})
-	c.proves(t, 40)
+	c.copyFromPeer(t, &peerLink{peer: long})
+	c.checkProved(t, 40)
 }
 
 // The checkpoints in this log have the Unix times 9, 19 and 29.
-func TestAPeerCannotMakeRecordsOlderThanTheirCheckpoints(t *testing.T) {
+func TestPeerCannotBackdateRecordsBeforeTheirCheckpoints(t *testing.T) {
 	t.Parallel()
-	log, a := written(t, run, 30, "", nil), startCopying(t, "agg-a", t.TempDir(), retention{})
-	a.take(t, log)
+	log, a := newRunFrames(t, run, 30, "", nil), startCopying(t, "agg-a", t.TempDir(), retention{})
+	a.receive(t, log)
 	b := startCopying(t, "agg-b", t.TempDir(),
 		retention{keep: 15 * time.Second, now: func() time.Time { return time.Unix(30, 0) }})
-	b.from(t, &link{peer: a, instead: messages(log.countersigned("agg-a", time.Unix(1, 0)).frames())})
-	b.proves(t, 20, audit.FindingDeleted)
+	b.copyFromPeer(t, &peerLink{peer: a, fakeReply: messages(log.countersigned("agg-a", time.Unix(1, 0)).frames())})
+	b.checkProved(t, 20, audit.FindingDeleted)
 }
 
 func FuzzCopy(f *testing.F) {
-	log, a := written(f, run, 20, "", nil), startCopying(f, "agg-a", f.TempDir(), retention{})
-	a.take(f, log)
+	log, a := newRunFrames(f, run, 20, "", nil), startCopying(f, "agg-a", f.TempDir(), retention{})
+	a.receive(f, log)
 	f.Add(log.countersigned("agg-a", time.Unix(1_800_000_000, 0)).frames())
 	f.Fuzz(func(t *testing.T, frames []byte) {
 		b := startCopying(t, "agg-b", filepath.Join(t.TempDir(), "audit"), retention{})
-		b.from(t, &link{peer: a, instead: messages(frames)})
+		b.copyFromPeer(t, &peerLink{peer: a, fakeReply: messages(frames)})
 		for _, finding := range prove(t, b.server).Findings() {
 			if finding.Alarming() && !finding.Absent() {
 				t.Errorf("invalid data from the peer was stored: verification found %v", finding)

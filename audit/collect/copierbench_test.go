@@ -17,7 +17,7 @@ import (
 func BenchmarkCopy(b *testing.B) {
 	const records = 20_000
 	a := startCopying(b, "agg-a", b.TempDir(), retention{})
-	a.take(b, slices.DeleteFunc(written(b, run, records, strings.Repeat("x", 740), nil),
+	a.receive(b, slices.DeleteFunc(newRunFrames(b, run, records, strings.Repeat("x", 740), nil),
 		func(f audit.Frame) bool { return f.Kind != audit.RecordFrame && f.Seq%100 != 0 }))
 
 	measure := func(name, unit string, per int, do func(*testing.B)) {
@@ -34,14 +34,14 @@ func BenchmarkCopy(b *testing.B) {
 		b.Helper()
 		fresh := startCopying(b, "agg-b", b.TempDir(), retention{})
 		defer fresh.end()
-		if fresh.from(b, &link{peer: a}); fresh.metric("copied_records_total") != records {
+		if fresh.copyFromPeer(b, &peerLink{peer: a}); fresh.metric("copied_records_total") != records {
 			b.Fatal("the copier did not copy all records")
 		}
 	})
 
 	fetch := func(first uint64) {
 		must.Get(0, a.copier.FetchRanges(&iapmeshv1.FetchRangesRequest{Node: "n1", Run: run.String(),
-			Ranges: []*iapmeshv1.RecordRange{{First: first, Next: first + 100}}}, &fetching{ctx: b.Context()}))
+			Ranges: []*iapmeshv1.RecordRange{{First: first, Next: first + 100}}}, &rangesServerStream{ctx: b.Context()}))
 	}
 	fetch(records - 200)
 	measure("serve the newest 100", "cpu-µs/call", 1, func(*testing.B) { fetch(records - 100) })

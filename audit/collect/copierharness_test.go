@@ -24,7 +24,7 @@ import (
 )
 
 // copyingAggregator is an aggregator with a running copier. It has no peers until copyFromPeer adds one.
-type copying struct {
+type copyingAggregator struct {
 	*server
 	copier   *collect.Copier
 	dir      string
@@ -34,13 +34,13 @@ type copying struct {
 	end      func()
 
 	mu    sync.Mutex
-	peers map[string]*link
+	peers map[string]*peerLink
 }
 
 // startCopying starts an aggregator and its copier on the store in dir. The name must begin with "agg".
-func startCopying(t testing.TB, name, dir string, r retention) *copying {
+func startCopying(t testing.TB, name, dir string, r retention) *copyingAggregator {
 	t.Helper()
-	c := &copying{dir: dir, registry: prometheus.NewRegistry()}
+	c := &copyingAggregator{dir: dir, registry: prometheus.NewRegistry()}
 	c.admitted.Store(1 << 62)
 	if r.now == nil {
 		r.now = func() time.Time { return time.Now().Add(time.Duration(c.ahead.Load())) }
@@ -105,15 +105,15 @@ func startCopying(t testing.TB, name, dir string, r retention) *copying {
 }
 
 // peerLink is an in-memory connection to a peer's copy service.
-type link struct {
-	peer                 *copying
+type peerLink struct {
+	peer                 *copyingAggregator
 	name                 string
 	lists, runs, fetches atomic.Int64
 	bytes                atomic.Int64
-	instead              func(n int) []byte // if set, supplies the nth message in place of the peer; a nil message ends the stream
+	fakeReply            func(n int) []byte // if set, supplies the nth message in place of the peer; a nil message ends the stream
 }
 
-func (l *link) ListRanges(
+func (l *peerLink) ListRanges(
 	ctx context.Context, req *iapmeshv1.ListRangesRequest, _ ...grpc.CallOption,
 ) (*iapmeshv1.ListRangesResponse, error) {
 	defer l.lists.Add(1)
@@ -122,15 +122,15 @@ func (l *link) ListRanges(
 	return resp, err
 }
 
-func (l *link) FetchRanges(
+func (l *peerLink) FetchRanges(
 	ctx context.Context, req *iapmeshv1.FetchRangesRequest, _ ...grpc.CallOption,
 ) (iapmeshv1.AuditCopyService_FetchRangesClient, error) {
 	l.fetches.Add(1)
-	if l.instead != nil {
-		return &rangesStream{next: l.instead, end: io.EOF}, nil
+	if l.fakeReply != nil {
+		return &rangesStream{next: l.fakeReply, end: io.EOF}, nil
 	}
 
-	answer := &fetching{ctx: ctx}
+	answer := &rangesServerStream{ctx: ctx}
 	end := l.peer.copier.FetchRanges(req, answer)
 	if end == nil {
 		end = io.EOF
@@ -149,15 +149,15 @@ func messages(all ...[]byte) func(int) []byte {
 }
 
 // rangesServerStream is the server side of a FetchRanges call, and rangesStream is the client side.
-type fetching struct {
+type rangesServerStream struct {
 	grpc.ServerStream
 	ctx      context.Context
 	messages [][]byte
 }
 
-func (f *fetching) Context() context.Context { return f.ctx }
+func (f *rangesServerStream) Context() context.Context { return f.ctx }
 
-func (f *fetching) Send(m *iapmeshv1.FetchRangesResponse) error {
+func (f *rangesServerStream) Send(m *iapmeshv1.FetchRangesResponse) error {
 	f.messages = append(f.messages, m.Frames)
 	return nil
 }
@@ -178,11 +178,11 @@ func (f *rangesStream) Recv() (*iapmeshv1.FetchRangesResponse, error) {
 }
 
 // copyFromPeer adds a peer for the aggregator to copy from, and waits until the copier has tried it.
-func (c *copying) from(t testing.TB, l *link) *link {
+func (c *copyingAggregator) copyFromPeer(t testing.TB, l *peerLink) *peerLink {
 	t.Helper()
 	c.mu.Lock()
 	if c.peers == nil {
-		c.peers = map[string]*link{}
+		c.peers = map[string]*peerLink{}
 	}
 	l.name = fmt.Sprint("peer-", len(c.peers))
 	c.peers[l.name] = l
@@ -191,7 +191,7 @@ func (c *copying) from(t testing.TB, l *link) *link {
 }
 
 // settle waits until the copier has started and finished a new comparison with the peer.
-func (l *link) settle(t testing.TB) *link {
+func (l *peerLink) settle(t testing.TB) *peerLink {
 	t.Helper()
 	until := l.lists.Load() + 3
 	eventually(t, "the copier has finished a comparison with its peer", func() bool { return l.lists.Load() >= until })
@@ -200,7 +200,7 @@ func (l *link) settle(t testing.TB) *link {
 
 // receive ships the frames to the aggregator as node n1, and fails the test unless every checkpoint is
 // acknowledged.
-func (c *copying) take(t testing.TB, s stretch) {
+func (c *copyingAggregator) receive(t testing.TB, s runFrames) {
 	t.Helper()
 	var in []*iapmeshv1.ShipRequest
 	checkpoints := 0
@@ -215,13 +215,13 @@ func (c *copying) take(t testing.TB, s stretch) {
 		in = append(in, m)
 	}
 
-	if _, acks, err := say(c.Aggregator, "n1", in...); len(acks) != checkpoints {
+	if _, acks, err := shipMessages(c.Aggregator, "n1", in...); len(acks) != checkpoints {
 		t.Fatalf("acknowledged checkpoints = %d, want %d; error: %v", len(acks), checkpoints, err)
 	}
 }
 
 // archive advances the clock by two hours and converts all segments into packs.
-func (c *copying) archive(t testing.TB) {
+func (c *copyingAggregator) archive(t testing.TB) {
 	t.Helper()
 	c.ahead.Add(int64(2 * time.Hour))
 	if err := c.Archive(t.Context()); err != nil {
@@ -234,7 +234,7 @@ func (c *copying) archive(t testing.TB) {
 
 // checkProved fails the test unless this aggregator alone proves the given number of records, with exactly
 // the given kinds of findings.
-func (c *copying) proves(t testing.TB, records uint64, kinds ...audit.FindingKind) {
+func (c *copyingAggregator) checkProved(t testing.TB, records uint64, kinds ...audit.FindingKind) {
 	t.Helper()
 	report := prove(t, c.server)
 	var proved uint64
@@ -255,7 +255,7 @@ func (c *copying) proves(t testing.TB, records uint64, kinds ...audit.FindingKin
 }
 
 // metric returns the value of the metric iapmesh_audit_aggregator_<name>.
-func (c *copying) metric(name string) float64 {
+func (c *copyingAggregator) metric(name string) float64 {
 	for _, f := range must.Get(c.registry.Gather()) {
 		if m := f.GetMetric()[0]; f.GetName() == "iapmesh_audit_aggregator_"+name {
 			return m.GetCounter().GetValue() + m.GetGauge().GetValue()
@@ -265,7 +265,7 @@ func (c *copying) metric(name string) float64 {
 }
 
 // countersigned returns the frames as the named aggregator would have stored them at the given time.
-func (s stretch) countersigned(by string, at time.Time) stretch {
+func (s runFrames) countersigned(by string, at time.Time) runFrames {
 	out := slices.Clone(s)
 	for i, f := range out {
 		if f.Kind == audit.CheckpointFrame {
@@ -275,7 +275,7 @@ func (s stretch) countersigned(by string, at time.Time) stretch {
 	return out
 }
 
-func (s stretch) frames() (raw []byte) {
+func (s runFrames) frames() (raw []byte) {
 	for _, f := range s {
 		raw = audit.AppendFrame(raw, f)
 	}

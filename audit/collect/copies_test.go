@@ -17,7 +17,7 @@ import (
 )
 
 // checkStoredOnce fails the test unless each wanted decision is stored exactly once, in any order.
-func once(t *testing.T, a *collect.Aggregator, want []string) {
+func checkStoredOnce(t *testing.T, a *collect.Aggregator, want []string) {
 	t.Helper()
 	got := paths(t, a, collect.Filter{})
 	slices.Sort(got)
@@ -29,7 +29,7 @@ func once(t *testing.T, a *collect.Aggregator, want []string) {
 
 // A node restarts from a copy of its spool that is older than the aggregator's data. All new records must
 // be stored, and no record in the copy may stay unacknowledged forever.
-func TestANodeGoesOnFromAnOlderCopy(t *testing.T) {
+func TestNodeResumesShippingFromOlderSpoolCopy(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	current := func() *server { return agg }
@@ -55,7 +55,7 @@ func TestANodeGoesOnFromAnOlderCopy(t *testing.T) {
 	n.append(t, decisions(200, 300)...)
 	eventually(t, "all records, including the copied ones, are acknowledged", func() bool { return n.Depth() == 0 })
 
-	once(t, agg.Aggregator, numbers(0, 300))
+	checkStoredOnce(t, agg.Aggregator, numbers(0, 300))
 	if r := prove(t, agg); !r.OK() {
 		t.Errorf("verification failed with the findings %+v", r.Findings())
 	}
@@ -64,7 +64,7 @@ func TestANodeGoesOnFromAnOlderCopy(t *testing.T) {
 // A virtual machine was resumed from a memory snapshot, so two processes write the same run. The aggregator
 // has the other process's records. This process must repeat the records that it wrote since the snapshot in
 // a new run.
-func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
+func TestTwoProcessesWritingSameRunLoseNoRecords(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
 	var current atomic.Pointer[server] // nil while the node is cut off from the aggregator
@@ -86,7 +86,7 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 	n.append(t, decisions(10, 20)...)
 
 	// The other process wrote the same records up to decision 14, and different ones after it.
-	other := &history{node: "n1", tree: audit.NewTree()}
+	other := &handmadeLog{node: "n1", tree: audit.NewTree()}
 	add := func(body []byte) {
 		other.frames = audit.AppendFrame(other.frames,
 			audit.Frame{Run: other.run, Seq: other.tree.Size(), Body: body})
@@ -96,7 +96,7 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 	if other.run, err = audit.ParseRun(n.RunName()); err != nil {
 		t.Fatal(err)
 	}
-	for _, body := range bodies(t, dir, 16) {
+	for _, body := range spooledBodies(t, dir, 16) {
 		add(body)
 	}
 	for _, r := range decisions(100, 105) {
@@ -104,8 +104,8 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 	}
 
 	agg := serve(t, store)
-	if _, answers, err := say(agg.Aggregator, "n1", other.framesMessage(),
-		other.note(t, "n1")); len(answers) != 1 || answers[0].GetAck() == nil {
+	if _, answers, err := shipMessages(agg.Aggregator, "n1", other.framesMessage(),
+		other.checkpointMessage(t, "n1")); len(answers) != 1 || answers[0].GetAck() == nil {
 		t.Fatalf("shipping the other process's records: replies %v, error %v; want one acknowledgement", answers, err)
 	}
 
@@ -115,7 +115,7 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 	n.append(t, decisions(30, 40)...)
 	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
-	once(t, agg.Aggregator, append(numbers(0, 40), numbers(100, 105)...))
+	checkStoredOnce(t, agg.Aggregator, append(numbers(0, 40), numbers(100, 105)...))
 	if r := prove(t, agg); !r.OK() {
 		t.Errorf("verification failed with the findings %+v", r.Findings())
 	}
@@ -123,7 +123,7 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 
 // spooledBodies returns the bodies of the first count records in a spool. They must all be in its first
 // segment.
-func bodies(t *testing.T, dir string, count int) (all [][]byte) {
+func spooledBodies(t *testing.T, dir string, count int) (all [][]byte) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, "*.segment"))
 	if err != nil || len(files) == 0 {

@@ -12,16 +12,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-func names(err error, path string) bool {
+func isUnavailableForFile(err error, path string) bool {
 	return fault.Is(err, fault.Unavailable) && strings.Contains(err.Error(), filepath.Base(path))
 }
 
-func TestAnExportWaitsAtADamagedPack(t *testing.T) {
+func TestExportStopsAtDamagedPack(t *testing.T) {
 	t.Parallel()
 	for name, damage := range packDamages() {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			a, r := newArchiving(t, nil), &receiver{}
+			a, r := newArchiveFixture(t, nil), &receiver{}
 			numberedRun(150).send(t, a.Aggregator, 0, 150)
 			a.archive(t, 0)
 
@@ -33,7 +33,7 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 
 			exporter := must.Get(a.NewExporter("siem", r.send))
 			for range 2 {
-				if err := exporter.Pass(t.Context()); !names(err, path) {
+				if err := exporter.Pass(t.Context()); !isUnavailableForFile(err, path) {
 					t.Fatalf("export sent %d records with error %v, want Unavailable with the damaged pack's name",
 						len(r.taken), err)
 				}
@@ -51,7 +51,7 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 			if err := damage(path, whole); err != nil {
 				t.Fatal(err)
 			}
-			if err := must.Get(a.NewExporter("other", r.send)).Pass(t.Context()); !names(err, path) {
+			if err := must.Get(a.NewExporter("other", r.send)).Pass(t.Context()); !isUnavailableForFile(err, path) {
 				t.Fatalf("export with the damaged pack: got error %v, want Unavailable with the pack's name", err)
 			}
 
@@ -67,10 +67,10 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 	}
 }
 
-func TestAnOfflineReadEndsWithTheNameOfADamagedPack(t *testing.T) {
+func TestReadStoreReportsDamagedPackAtEnd(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"cut short", "one block"} { // a missing pack is not tested, because nothing records that it existed
-		a := newArchiving(t, nil)
+		a := newArchiveFixture(t, nil)
 		numberedRun(150).send(t, a.Aggregator, 0, 150)
 		a.archive(t, 0)
 		a.Close()
@@ -86,7 +86,7 @@ func TestAnOfflineReadEndsWithTheNameOfADamagedPack(t *testing.T) {
 				last = e.Record.Path
 			}
 		}
-		if last != "149" || !names(failure, path) {
+		if last != "149" || !isUnavailableForFile(failure, path) {
 			t.Errorf("%s: ReadStore ended with record %q and error %v, want record 149 and Unavailable with the pack's name",
 				name, last, failure)
 		}

@@ -19,10 +19,10 @@ import (
 
 // dialAggregatorWith starts an aggregator with the given records, and returns a connection to it like the
 // leader's.
-func storing(t *testing.T, held stretch) grpc.ClientConnInterface {
+func dialAggregatorWith(t *testing.T, held runFrames) grpc.ClientConnInterface {
 	t.Helper()
 	a := open(t, t.TempDir())
-	(&copying{server: &server{Aggregator: a}}).take(t, held)
+	(&copyingAggregator{server: &server{Aggregator: a}}).receive(t, held)
 
 	g, s := grpc.NewServer(grpc.WaitForHandlers(true)), &server{listener: bufconn.Listen(1 << 20)}
 	iapmeshv1.RegisterAuditServiceServer(g, a)
@@ -36,11 +36,11 @@ func storing(t *testing.T, held stretch) grpc.ClientConnInterface {
 	return s.dial(t)
 }
 
-func TestAnAggregatorLeavesOnlyIfOthersHaveItsRecords(t *testing.T) {
+func TestAggregatorMayLeaveOnlyIfOthersHaveItsRecords(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	whole, run := slices.Concat(a, b), audit.Run(6).String()
-	type running = map[string]stretch
+	type running = map[string]runFrames
 
 	for name, tc := range map[string]struct {
 		running running // records on each running aggregator: "old" (which is leaving), "new" and "third"
@@ -77,11 +77,11 @@ func TestAnAggregatorLeavesOnlyIfOthersHaveItsRecords(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				n1 := checkEnding(nil, nodeActive, heardEnd(6, 50, 50)).Nodes[0]
+				n1 := checkWithLogEnd(nil, nodeActive, reportedEnd(6, 50, 50)).Nodes[0]
 				d := &collect.Departure{Leaving: "old", Running: map[string]grpc.ClientConnInterface{},
 					Nodes: []*iapmeshv1.Node{n1, aggregatorNode("old"), aggregatorNode("new"), aggregatorNode("third")}}
 				for name, held := range tc.running {
-					d.Running[name] = storing(t, held)
+					d.Running[name] = dialAggregatorWith(t, held)
 				}
 				if tc.change != nil {
 					tc.change(d, n1)
@@ -97,26 +97,26 @@ func TestAnAggregatorLeavesOnlyIfOthersHaveItsRecords(t *testing.T) {
 	}
 }
 
-func TestAnAggregatorThatStopsHandsOverItsLastRecords(t *testing.T) {
+func TestStoppingAggregatorHandsOverItsLastRecords(t *testing.T) {
 	t.Parallel()
-	all := written(t, 5, 50, "", nil)
+	all := newRunFrames(t, 5, 50, "", nil)
 	synctest.Test(t, func(t *testing.T) {
 		stopping := startCopying(t, "agg-1", t.TempDir(), retention{})
 		staying := startCopying(t, "agg-2", t.TempDir(), retention{})
-		stopping.from(t, &link{peer: staying})
-		staying.from(t, &link{peer: stopping})
+		stopping.copyFromPeer(t, &peerLink{peer: staying})
+		staying.copyFromPeer(t, &peerLink{peer: stopping})
 		synctest.Wait() // no further comparison runs until the fake clock advances
 
-		stopping.take(t, all.part(0, 40))
+		stopping.receive(t, all.part(0, 40))
 		began := time.Now()
 		stopping.copier.HandOver(t.Context())
 		if took := time.Since(began); took > time.Second {
 			t.Errorf("HandOver took %v, want at most 1s", took)
 		}
-		staying.proves(t, 40)
+		staying.checkProved(t, 40)
 
 		next := all.part(40, 50)[1]
-		_, _, err := say(stopping.Aggregator, "n1", &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{
+		_, _, err := shipMessages(stopping.Aggregator, "n1", &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{
 			Frames: &iapmeshv1.ShipFrames{Run: next.Run.String(), Frames: audit.AppendFrame(nil, next)}}})
 		if err == nil || !strings.Contains(err.Error(), "this aggregator is shutting down") {
 			t.Errorf("shipping after HandOver: got error %v, want \"this aggregator is shutting down\"", err)

@@ -26,85 +26,85 @@ const (
 )
 
 // reportedEnd returns the end of an audit log as a node reported it long ago.
-func heardEnd(run audit.Run, size, stored uint64) *iapmeshv1.AuditLogEnd {
+func reportedEnd(run audit.Run, size, stored uint64) *iapmeshv1.AuditLogEnd {
 	return &iapmeshv1.AuditLogEnd{Run: run.String(), Size: size, Stored: stored, At: timestamppb.New(time.Unix(100, 0))}
 }
 
-func fresh(end *iapmeshv1.AuditLogEnd) *iapmeshv1.AuditLogEnd {
+func recentlyReported(end *iapmeshv1.AuditLogEnd) *iapmeshv1.AuditLogEnd {
 	end.At = timestamppb.New(time.Unix(2000, 0))
 	return end
 }
 
-func closed(end *iapmeshv1.AuditLogEnd) *iapmeshv1.AuditLogEnd {
+func markedClosed(end *iapmeshv1.AuditLogEnd) *iapmeshv1.AuditLogEnd {
 	end.Closed = true
 	return end
 }
 
 // checkWithLogEnd is like checkOf, but also sets the state and the log end that the leader knows for node
 // n1.
-func checkEnding(held stretch, state iapmeshv1.NodeState, end *iapmeshv1.AuditLogEnd) *collect.Check {
-	check := checkOf(holding{held: held})
+func checkWithLogEnd(held runFrames, state iapmeshv1.NodeState, end *iapmeshv1.AuditLogEnd) *collect.Check {
+	check := checkOf(staticAggregator{held: held})
 	n1 := check.Nodes[0]
 	n1.State, n1.AuditLogEnd, n1.Features = state, end, []string{feature.AuditLogEnd}
 	check.AsOf = time.Unix(1000, 0)
 	return check
 }
 
-func reasons(p *collect.Proof) (all collect.EndReason) {
+func openEndReasons(p *collect.Proof) (all collect.EndReason) {
 	for _, end := range p.OpenEnds {
 		all += end.Reason
 	}
 	return all
 }
 
-func TestAProofIsCompleteOnlyIfItReachesAKnownEnd(t *testing.T) {
+func TestProofIsCompleteOnlyIfItReachesKnownEnd(t *testing.T) {
 	t.Parallel()
 	const tail = "-ffffffffffffffff:0"
 	a, b, c := threeRuns(t)
 	whole, short := slices.Concat(a, b), slices.Concat(a, b.part(0, 20))
 
 	for name, tc := range map[string]struct {
-		held  stretch
+		held  runFrames
 		state iapmeshv1.NodeState
 		end   *iapmeshv1.AuditLogEnd
 		lost  string // the lost ranges that an owner can accept
 		open  collect.EndReason
 	}{
-		"runs":                           {whole, nodeActive, fresh(heardEnd(6, 50, 50)), "", ""},
-		"runs, and has written more":     {whole, nodeActive, fresh(heardEnd(6, 30, 30)), "", ""},
-		"runs, and the end is gone":      {short, nodeActive, fresh(heardEnd(6, 50, 50)), "6:20-6:50", ""},
-		"runs, and its run is gone":      {a, nodeActive, fresh(heardEnd(6, 50, 50)), "5:50-6:0 6:0-6:50", ""},
-		"has left, and nothing is there": {nil, nodeLeft, closed(heardEnd(6, 50, 50)), ":0-6:0 6:0-6:50", ""},
+		"runs":                           {whole, nodeActive, recentlyReported(reportedEnd(6, 50, 50)), "", ""},
+		"runs, and has written more":     {whole, nodeActive, recentlyReported(reportedEnd(6, 30, 30)), "", ""},
+		"runs, and the end is gone":      {short, nodeActive, recentlyReported(reportedEnd(6, 50, 50)), "6:20-6:50", ""},
+		"runs, and its run is gone":      {a, nodeActive, recentlyReported(reportedEnd(6, 50, 50)), "5:50-6:0 6:0-6:50", ""},
+		"has left, and nothing is there": {nil, nodeLeft, markedClosed(reportedEnd(6, 50, 50)), ":0-6:0 6:0-6:50", ""},
 		"the last proof is gone": {slices.Concat(a, b.withoutAll(audit.CheckpointFrame, 50)), nodeActive,
-			fresh(heardEnd(6, 50, 50)), "6:40-6:50?", ""},
-		"reaches no aggregator":       {short, nodeActive, fresh(heardEnd(6, 50, 20)), "", collect.EndWaiting},
-		"is silent":                   {whole, nodeActive, heardEnd(6, 50, 50), "", collect.EndSilent},
+			recentlyReported(reportedEnd(6, 50, 50)), "6:40-6:50?", ""},
+		"reaches no aggregator":       {short, nodeActive, recentlyReported(reportedEnd(6, 50, 20)), "", collect.EndWaiting},
+		"is silent":                   {whole, nodeActive, reportedEnd(6, 50, 50), "", collect.EndSilent},
 		"has never reported":          {whole, nodeActive, nil, "", collect.EndSilent},
-		"is quarantined":              {whole, nodeQuarantined, heardEnd(6, 50, 50), "", collect.EndSilent},
-		"has stopped":                 {whole, nodeActive, closed(heardEnd(6, 50, 50)), "", ""},
-		"has stopped with records":    {short, nodeActive, closed(heardEnd(6, 50, 20)), "", collect.EndWaiting},
-		"has stopped, and runs again": {slices.Concat(whole, c), nodeActive, closed(heardEnd(6, 50, 50)), "", collect.EndSilent},
-		"has left":                    {whole, nodeLeft, closed(heardEnd(6, 50, 50)), "", ""},
+		"is quarantined":              {whole, nodeQuarantined, reportedEnd(6, 50, 50), "", collect.EndSilent},
+		"has stopped":                 {whole, nodeActive, markedClosed(reportedEnd(6, 50, 50)), "", ""},
+		"has stopped with records":    {short, nodeActive, markedClosed(reportedEnd(6, 50, 20)), "", collect.EndWaiting},
+		"has stopped, and runs again": {slices.Concat(whole, c), nodeActive, markedClosed(reportedEnd(6, 50, 50)), "", collect.EndSilent},
+		"has left":                    {whole, nodeLeft, markedClosed(reportedEnd(6, 50, 50)), "", ""},
 		"has left, and was deleted for its age": {slices.Concat(a.deletedBefore(t, 50), b.deletedBefore(t, 50)), nodeLeft,
-			closed(heardEnd(6, 50, 50)), "", ""},
-		"has left, and the end is gone": {short, nodeLeft, closed(heardEnd(6, 50, 50)), "6:20-6:50", ""},
-		"has left with records":         {short, nodeLeft, closed(heardEnd(6, 50, 20)), "6:20-6:50", ""},
-		"has left by silence":           {whole, nodeLeft, heardEnd(6, 50, 50), "6:50" + tail, collect.EndGone},
-		"has left by silence with records": {short, nodeLeft, heardEnd(6, 50, 20), "6:20-6:50 6:50" + tail,
+			markedClosed(reportedEnd(6, 50, 50)), "", ""},
+		"has left, and the end is gone": {short, nodeLeft, markedClosed(reportedEnd(6, 50, 50)), "6:20-6:50", ""},
+		"has left with records":         {short, nodeLeft, markedClosed(reportedEnd(6, 50, 20)), "6:20-6:50", ""},
+		"has left by silence":           {whole, nodeLeft, reportedEnd(6, 50, 50), "6:50" + tail, collect.EndGone},
+		"has left by silence with records": {short, nodeLeft, reportedEnd(6, 50, 20), "6:20-6:50 6:50" + tail,
 			collect.EndGone},
 		"has left without a word": {nil, nodeLeft, nil, ":0" + tail, collect.EndGone},
-		"is revoked":              {whole, nodeRevoked, fresh(heardEnd(6, 30, 30)), "6:50" + tail, collect.EndGone},
+		"is revoked":              {whole, nodeRevoked, recentlyReported(reportedEnd(6, 30, 30)), "6:50" + tail, collect.EndGone},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			check := checkEnding(tc.held, tc.state, tc.end)
+			check := checkWithLogEnd(tc.held, tc.state, tc.end)
 			p, complete := check.Prove(t.Context()), tc.lost == "" && tc.open == ""
-			if p.OK != complete || p.Complete != complete || ranges(p.OpenLosses()) != tc.lost || reasons(p) != tc.open {
+			if p.OK != complete || p.Complete != complete || formatLosses(p.OpenLosses()) != tc.lost || openEndReasons(p) != tc.open {
 				t.Fatalf("OK = %v, Complete = %v, lost = %q, open ends = %v, error %v; want OK and Complete = %v, lost = %q, reason %q",
-					p.OK, p.Complete, ranges(p.OpenLosses()), p.OpenEnds, p.Err, complete, tc.lost, tc.open)
+					p.OK, p.Complete, formatLosses(p.OpenLosses()), p.OpenEnds, p.Err, complete, tc.lost, tc.open)
 			}
 
-			check.Accepted = accept(p)
+			check.Accepted = acceptLosses(p)
 			if p = check.Prove(t.Context()); p.Complete != (complete || tc.lost != "") {
 				t.Errorf("after accepting the loss %q: Complete = %v, want the opposite; error: %v", tc.lost, p.Complete, p.Err)
 			}
@@ -112,38 +112,38 @@ func TestAProofIsCompleteOnlyIfItReachesAKnownEnd(t *testing.T) {
 	}
 }
 
-func TestOnlyTheUnreportedEndOfANodeThatLeftByRuleFailsNothing(t *testing.T) {
+func TestProofToleratesOnlyUnreportedEndOfTimedOutNode(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	whole, short := slices.Concat(a, b), slices.Concat(a, b.part(0, 20))
 
 	for name, tc := range map[string]struct {
-		held   stretch
+		held   runFrames
 		state  iapmeshv1.NodeState
 		end    *iapmeshv1.AuditLogEnd
 		passes bool
 	}{
-		"all is stored":                {whole, nodeLeft, heardEnd(6, 50, 50), true},
-		"stored after the last report": {whole, nodeLeft, heardEnd(6, 30, 20), true},
-		"reported, and never sent":     {short, nodeLeft, heardEnd(6, 50, 20), false},
-		"stored, and then removed":     {short, nodeLeft, heardEnd(6, 50, 50), false},
-		"an earlier run is gone":       {b, nodeLeft, heardEnd(6, 50, 50), false},
-		"the whole log is gone":        {nil, nodeLeft, heardEnd(6, 50, 50), false},
+		"all is stored":                {whole, nodeLeft, reportedEnd(6, 50, 50), true},
+		"stored after the last report": {whole, nodeLeft, reportedEnd(6, 30, 20), true},
+		"reported, and never sent":     {short, nodeLeft, reportedEnd(6, 50, 20), false},
+		"stored, and then removed":     {short, nodeLeft, reportedEnd(6, 50, 50), false},
+		"an earlier run is gone":       {b, nodeLeft, reportedEnd(6, 50, 50), false},
+		"the whole log is gone":        {nil, nodeLeft, reportedEnd(6, 50, 50), false},
 		"no report":                    {whole, nodeLeft, nil, false},
-		"revoked with the same reason": {whole, nodeRevoked, heardEnd(6, 50, 50), false},
+		"revoked with the same reason": {whole, nodeRevoked, reportedEnd(6, 50, 50), false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			check := checkEnding(tc.held, tc.state, tc.end)
+			check := checkWithLogEnd(tc.held, tc.state, tc.end)
 			check.Nodes[0].Reason = keyring.ReasonLeaveAfter
 			p := check.Prove(t.Context())
-			if p.OK != tc.passes || p.Complete || reasons(p) != collect.EndGone || p.OpenEnds[0].ByRule != tc.passes {
+			if p.OK != tc.passes || p.Complete || openEndReasons(p) != collect.EndGone || p.OpenEnds[0].ByRule != tc.passes {
 				t.Fatalf("OK = %v, Complete = %v, open ends = %+v, error %v; want an incomplete proof with EndGone, and OK and ByRule = %v",
 					p.OK, p.Complete, p.OpenEnds, p.Err, tc.passes)
 			}
 
 			accepted := *check
-			accepted.Accepted = accept(p)
+			accepted.Accepted = acceptLosses(p)
 			if p := accepted.Prove(t.Context()); !p.Complete {
 				t.Errorf("proof is incomplete after the loss was accepted, want complete; open ends %v, error %v",
 					p.OpenEnds, p.Err)
@@ -159,44 +159,44 @@ func TestOnlyTheUnreportedEndOfANodeThatLeftByRuleFailsNothing(t *testing.T) {
 	}
 }
 
-func TestAnAcceptedUnknownEndCoversNoStoredRecord(t *testing.T) {
+func TestAcceptedUnknownEndDoesNotCoverStoredRecords(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
-	check := checkEnding(a.part(0, 30), nodeRevoked, nil)
-	check.Accepted = accept(checkEnding(a, nodeRevoked, nil).Prove(t.Context()))
-	if p := check.Prove(t.Context()); p.OK || ranges(p.OpenLosses()) != "5:30-5:50" {
-		t.Errorf("lost ranges = %q, error %v; want a failure with 5:30-5:50 lost", ranges(p.OpenLosses()), p.Err)
+	check := checkWithLogEnd(a.part(0, 30), nodeRevoked, nil)
+	check.Accepted = acceptLosses(checkWithLogEnd(a, nodeRevoked, nil).Prove(t.Context()))
+	if p := check.Prove(t.Context()); p.OK || formatLosses(p.OpenLosses()) != "5:30-5:50" {
+		t.Errorf("lost ranges = %q, error %v; want a failure with 5:30-5:50 lost", formatLosses(p.OpenLosses()), p.Err)
 	}
 }
 
-func TestACheckFromBookmarksMissesNoEnd(t *testing.T) {
+func TestIncrementalVerificationDetectsMissingLogEnd(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
 	file := filepath.Join(t.TempDir(), "verified.json")
-	if p := continued(t, checkEnding(a.part(0, 20), nodeActive, fresh(heardEnd(5, 20, 20))), file); !p.Complete {
+	if p := proveWithBookmarks(t, checkWithLogEnd(a.part(0, 20), nodeActive, recentlyReported(reportedEnd(5, 20, 20))), file); !p.Complete {
 		t.Fatalf("the first proof is incomplete: %v", p.Err)
 	}
 
-	p := continued(t, checkEnding(a.part(0, 30), nodeActive, fresh(heardEnd(5, 50, 50))), file)
-	if p.OK || ranges(p.OpenLosses()) != "5:30-5:50" {
-		t.Errorf("lost ranges = %q, error %v; want a failure with 5:30-5:50 lost", ranges(p.OpenLosses()), p.Err)
+	p := proveWithBookmarks(t, checkWithLogEnd(a.part(0, 30), nodeActive, recentlyReported(reportedEnd(5, 50, 50))), file)
+	if p.OK || formatLosses(p.OpenLosses()) != "5:30-5:50" {
+		t.Errorf("lost ranges = %q, error %v; want a failure with 5:30-5:50 lost", formatLosses(p.OpenLosses()), p.Err)
 	}
 }
 
-func TestTheEndOfAnOlderReleaseIsNamedAndFailsNothing(t *testing.T) {
+func TestUnknownEndOfOlderReleaseDoesNotFailProof(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
 	for _, state := range []iapmeshv1.NodeState{nodeActive, nodeLeft} {
-		check := checkEnding(a, state, nil)
+		check := checkWithLogEnd(a, state, nil)
 		check.Nodes[0].Features = nil
 		p := check.Prove(t.Context())
-		if !p.OK || p.Complete || reasons(p) != collect.EndOlderRelease {
+		if !p.OK || p.Complete || openEndReasons(p) != collect.EndOlderRelease {
 			t.Errorf("node state %v: OK = %v, Complete = %v, open ends = %v, error %v; want OK but incomplete, with EndOlderRelease",
 				state, p.OK, p.Complete, p.OpenEnds, p.Err)
 		}
 
 		accepted := *check
-		accepted.Accepted = accept(p)
+		accepted.Accepted = acceptLosses(p)
 		if accepted.Prove(t.Context()).Complete != (state == nodeLeft) {
 			t.Errorf("node state %v: after accepting %v, want the proof complete only if the node has left",
 				state, accepted.Accepted)
@@ -204,20 +204,20 @@ func TestTheEndOfAnOlderReleaseIsNamedAndFailsNothing(t *testing.T) {
 	}
 }
 
-func TestOneAggregatorOfTwoPassesOnlyWithTheWholeLog(t *testing.T) {
+func TestProofFromOneOfTwoAggregatorsRequiresWholeLog(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
 	for name, tc := range map[string]struct {
-		held   stretch
+		held   runFrames
 		end    *iapmeshv1.AuditLogEnd // nil: n1 runs an older release
 		passes bool
 	}{
-		"all":                        {a, fresh(heardEnd(5, 50, 50)), true},
-		"nothing":                    {nil, fresh(heardEnd(5, 50, 50)), false},
-		"a part":                     {a.part(0, 20), fresh(heardEnd(5, 50, 50)), false},
+		"all":                        {a, recentlyReported(reportedEnd(5, 50, 50)), true},
+		"nothing":                    {nil, recentlyReported(reportedEnd(5, 50, 50)), false},
+		"a part":                     {a.part(0, 20), recentlyReported(reportedEnd(5, 50, 50)), false},
 		"a part of an older release": {a.part(0, 20), nil, false},
 	} {
-		check := checkEnding(tc.held, nodeActive, tc.end)
+		check := checkWithLogEnd(tc.held, nodeActive, tc.end)
 		if tc.end == nil {
 			check.Nodes[0].Features = nil
 		}
@@ -238,24 +238,24 @@ func aggregatorNode(name string) *iapmeshv1.Node {
 		Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}}
 }
 
-func TestAwaitEndsWaitsForWhatWasWrittenBeforeIt(t *testing.T) {
+func TestAwaitEndsWaitsForRecordsWrittenBeforeCall(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
-	old := heardEnd(5, 10, 10)
+	old := reportedEnd(5, 10, 10)
 	for name, tc := range map[string]struct {
 		reports   []*iapmeshv1.AuditLogEnd // one report per status call; the last one repeats
 		oldLeader bool
 		calls     int // expected number of status calls; 0 if AwaitEnds polls until it gives up
 		open      collect.EndReason
 	}{
-		"a busy node":       {reports: []*iapmeshv1.AuditLogEnd{old, fresh(heardEnd(5, 20, 10)), fresh(heardEnd(5, 90, 20))}, calls: 3},
-		"a leader of 0.3":   {reports: []*iapmeshv1.AuditLogEnd{old, fresh(heardEnd(5, 20, 20))}, oldLeader: true, calls: 2},
-		"a restart":         {reports: []*iapmeshv1.AuditLogEnd{fresh(heardEnd(5, 20, 10)), fresh(heardEnd(6, 9, 1))}, calls: 2},
-		"a node that stops": {reports: []*iapmeshv1.AuditLogEnd{old, closed(heardEnd(5, 20, 20))}, calls: 2},
-		"no aggregator":     {reports: []*iapmeshv1.AuditLogEnd{fresh(heardEnd(5, 90, 20))}, open: collect.EndWaiting},
+		"a busy node":       {reports: []*iapmeshv1.AuditLogEnd{old, recentlyReported(reportedEnd(5, 20, 10)), recentlyReported(reportedEnd(5, 90, 20))}, calls: 3},
+		"a leader of 0.3":   {reports: []*iapmeshv1.AuditLogEnd{old, recentlyReported(reportedEnd(5, 20, 20))}, oldLeader: true, calls: 2},
+		"a restart":         {reports: []*iapmeshv1.AuditLogEnd{recentlyReported(reportedEnd(5, 20, 10)), recentlyReported(reportedEnd(6, 9, 1))}, calls: 2},
+		"a node that stops": {reports: []*iapmeshv1.AuditLogEnd{old, markedClosed(reportedEnd(5, 20, 20))}, calls: 2},
+		"no aggregator":     {reports: []*iapmeshv1.AuditLogEnd{recentlyReported(reportedEnd(5, 90, 20))}, open: collect.EndWaiting},
 		"a crash":           {reports: []*iapmeshv1.AuditLogEnd{old}, open: collect.EndSilent},
 	} {
-		check, calls := checkEnding(a.part(0, 20), nodeActive, nil), 0
+		check, calls := checkWithLogEnd(a.part(0, 20), nodeActive, nil), 0
 		n1, agg := check.Nodes[0], check.Nodes[1]
 
 		synctest.Test(t, func(t *testing.T) {
@@ -276,7 +276,7 @@ func TestAwaitEndsWaitsForWhatWasWrittenBeforeIt(t *testing.T) {
 			}
 		})
 
-		if p := check.Prove(t.Context()); p.Complete != (tc.open == "") || reasons(p) != tc.open {
+		if p := check.Prove(t.Context()); p.Complete != (tc.open == "") || openEndReasons(p) != tc.open {
 			t.Errorf("%s: Complete = %v, open ends = %v, error %v; want the open end reason %q, and complete only without one",
 				name, p.Complete, p.OpenEnds, p.Err, tc.open)
 		}
@@ -298,11 +298,11 @@ func TestAwaitEndsWaitsForTheFinalReportOfADeletedNode(t *testing.T) {
 		"a node that was down":       {silent: time.Minute},
 		"a node deleted a while ago": {silent: time.Minute, deleted: time.Minute},
 	} {
-		check, calls := checkEnding(a.part(0, 20), iapmeshv1.NodeState_NODE_STATE_LEFT, nil), 0
+		check, calls := checkWithLogEnd(a.part(0, 20), iapmeshv1.NodeState_NODE_STATE_LEFT, nil), 0
 		n1, agg := check.Nodes[0], check.Nodes[1]
 		status := func() (*iapmeshv1.Status, error) {
 			n := proto.CloneOf(n1)
-			n.StateSince, n.AuditLogEnd = timestamppb.New(now.Add(-tc.deleted)), heardEnd(5, 20, 20)
+			n.StateSince, n.AuditLogEnd = timestamppb.New(now.Add(-tc.deleted)), reportedEnd(5, 20, 20)
 			n.AuditLogEnd.At = timestamppb.New(now.Add(-tc.silent))
 			n.AuditLogEnd.Closed = tc.closesAfter > 0 && calls >= tc.closesAfter
 			calls++
@@ -323,21 +323,21 @@ func TestAwaitEndsWaitsForTheFinalReportOfADeletedNode(t *testing.T) {
 	}
 }
 
-func TestAProofReadsTheBucketAndNotItsCache(t *testing.T) {
+func TestProofReadsFromBucketInsteadOfCache(t *testing.T) {
 	t.Parallel()
-	for name, damage := range map[string]func(s *site, name string, size int64){
-		"overwritten": func(s *site, name string, size int64) { s.put(name, make([]byte, size)) },
-		"deleted":     func(s *site, name string, _ int64) { _ = s.client().Delete(s.t.Context(), name) },
+	for name, damage := range map[string]func(s *bucketFixture, name string, size int64){
+		"overwritten": func(s *bucketFixture, name string, size int64) { s.put(name, make([]byte, size)) },
+		"deleted":     func(s *bucketFixture, name string, _ int64) { _ = s.client().Delete(s.t.Context(), name) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newSite(t)
+			s := newBucketFixture(t)
 			m := s.join("agg", nil)
-			m.take(0, 600)
-			s.pass(26*time.Hour, m)
+			m.receive(0, 600)
+			s.advanceAndSync(26*time.Hour, m)
 
 			check := checkOf(iapmeshv1.NewAuditServiceClient(listen(t, m.Aggregator).dial(t)))
-			check.Nodes[0].ProvisioningKey, check.Nodes[0].AuditLogEnd = "key-n1", heardEnd(s.log.run, 600, 600)
+			check.Nodes[0].ProvisioningKey, check.Nodes[0].AuditLogEnd = "key-n1", reportedEnd(s.log.run, 600, 600)
 			if p := check.Prove(t.Context()); !p.OK {
 				t.Fatalf("verification of the intact bucket failed: %v; runs: %v", p.Err, p.Runs)
 			}

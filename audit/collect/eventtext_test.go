@@ -11,7 +11,7 @@ import (
 
 func TestEventsAreFoundByTheirText(t *testing.T) {
 	t.Parallel()
-	a, written := newArchiving(t, nil), &writtenRun{node: "n1", run: run}
+	a, written := newArchiveFixture(t, nil), &writtenRun{node: "n1", run: run}
 	add := func(user, content string, detail map[string]string) {
 		r := audit.Record{Kind: audit.KindOutcome, Time: time.Now(), RequestID: "4f1c20b7a9", Route: "db",
 			Actor: audit.Actor{Subject: "okta/" + user, Email: user + "@example.com"}, Detail: detail}
@@ -74,9 +74,9 @@ func TestEventsAreFoundByTheirText(t *testing.T) {
 	}
 }
 
-func TestSearchFindsCancels(t *testing.T) {
+func TestTextSearchFindsCancelEvents(t *testing.T) {
 	t.Parallel()
-	a, written := newArchiving(t, nil), &writtenRun{node: "n1", run: run}
+	a, written := newArchiveFixture(t, nil), &writtenRun{node: "n1", run: run}
 	for _, event := range []string{"statement", "cancel", "not_cancelled"} {
 		r := audit.Record{Kind: audit.KindOutcome, Time: time.Now(), Detail: map[string]string{"event": event}}
 		written.bodies = append(written.bodies, r.AppendJSON(nil))

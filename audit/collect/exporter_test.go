@@ -82,7 +82,7 @@ func export(t *testing.T, a *collect.Aggregator, send func(context.Context, []co
 	return stop
 }
 
-func TestExportGoesOnAfterTheReceiverFailed(t *testing.T) {
+func TestExportResumesAfterReceiverFailure(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	agg := serve(t, dir)
@@ -122,7 +122,7 @@ func TestExportGoesOnAfterTheReceiverFailed(t *testing.T) {
 
 // The test simulates a killed process by copying the aggregator's directory while the receiver holds a
 // batch that it has not yet acknowledged.
-func TestAKilledAggregatorExportsEveryRecord(t *testing.T) {
+func TestExportLosesNoRecordsWhenAggregatorIsKilled(t *testing.T) {
 	t.Parallel()
 	dir, killed := t.TempDir(), t.TempDir()
 	agg := serve(t, dir)
@@ -161,7 +161,7 @@ func TestAKilledAggregatorExportsEveryRecord(t *testing.T) {
 
 // A hostile node can write records of 64 KiB. A batch of 500 such records would take gigabytes in a
 // receiver's format.
-func TestExportLimitsTheSizeOfABatch(t *testing.T) {
+func TestExportLimitsBatchSize(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
@@ -225,7 +225,7 @@ func TestExportMetrics(t *testing.T) {
 	eventually(t, "all are sent", counts(701, 0))
 }
 
-func TestExportPassesADamagedPlace(t *testing.T) {
+func TestExportContinuesPastDamagedFrame(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	agg := serve(t, dir)
@@ -258,7 +258,7 @@ func TestExportPassesADamagedPlace(t *testing.T) {
 	eventually(t, "the records after the damage are exported", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 20)) })
 }
 
-func TestARecordThatAReceiverRefusesDoesNotStopTheOthers(t *testing.T) {
+func TestExportSkipsRecordsThatReceiverRejects(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
@@ -296,7 +296,7 @@ func TestARecordThatAReceiverRefusesDoesNotStopTheOthers(t *testing.T) {
 
 // Loki responds with 400 to a batch that contains an old record, and a first export starts with the oldest
 // records. See https://grafana.com/docs/loki/latest/operations/request-validation-rate-limits/
-func TestExportPassesRecordsThatAreTooOldForTheReceiver(t *testing.T) {
+func TestExportSkipsRecordsTooOldForReceiver(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })

@@ -17,7 +17,7 @@ import (
 type sendFunc = func(context.Context, []collect.Entry) error
 
 // runExporter runs an exporter until stop is called or the test ends.
-func runExporter(t *testing.T, a *copying, send sendFunc) (e *collect.Exporter, stop func()) {
+func runExporter(t *testing.T, a *copyingAggregator, send sendFunc) (e *collect.Exporter, stop func()) {
 	t.Helper()
 	e = must.Get(a.NewExporter("siem", send))
 
@@ -38,7 +38,7 @@ func statusAfter(e *collect.Exporter, d time.Duration) collect.ExportStatus {
 
 func TestExportStallsAfterNinetySecondsWithoutDelivery(t *testing.T) {
 	t.Parallel()
-	all, errDown := written(t, 5, 40, "", nil), errors.New("connection refused")
+	all, errDown := newRunFrames(t, 5, 40, "", nil), errors.New("connection refused")
 	for name, c := range map[string]struct {
 		send sendFunc
 		want error
@@ -67,7 +67,7 @@ func TestExportStallsAfterNinetySecondsWithoutDelivery(t *testing.T) {
 
 				// The records come first, because a running exporter could send some of them in a smaller batch.
 				arrived := time.Now()
-				a.take(t, all.part(0, 40))
+				a.receive(t, all.part(0, 40))
 				e, _ := runExporter(t, a, c.send)
 
 				if s := statusAfter(e, 89*time.Second); !s.StalledSince.IsZero() || s.Waiting != 40 {
@@ -95,10 +95,10 @@ func TestExportWithoutRecordsDoesNotStall(t *testing.T) {
 
 func TestExportStallEndsWithDelivery(t *testing.T) {
 	t.Parallel()
-	all := written(t, 5, 50, "", nil)
+	all := newRunFrames(t, 5, 50, "", nil)
 	synctest.Test(t, func(t *testing.T) {
 		a, r := startCopying(t, "agg-1", t.TempDir(), retention{}), &receiver{failing: true}
-		a.take(t, all.part(0, 40))
+		a.receive(t, all.part(0, 40))
 		e, _ := runExporter(t, a, r.send)
 		if s := statusAfter(e, 2*time.Minute); s.StalledSince.IsZero() {
 			t.Errorf("status while the receiver is down = %+v, want a stall", s)
@@ -110,7 +110,7 @@ func TestExportStallEndsWithDelivery(t *testing.T) {
 		}
 
 		r.fail(true)
-		a.take(t, all.part(40, 50))
+		a.receive(t, all.part(40, 50))
 		if s := statusAfter(e, time.Minute); !s.StalledSince.IsZero() || s.Waiting != 10 {
 			t.Errorf("status one minute into a new outage = %+v, want 10 waiting records and no stall: idle time must not count",
 				s)
@@ -120,10 +120,10 @@ func TestExportStallEndsWithDelivery(t *testing.T) {
 
 func TestSlowExportDoesNotStall(t *testing.T) {
 	t.Parallel()
-	all := written(t, 5, 40, "", nil)
+	all := newRunFrames(t, 5, 40, "", nil)
 	synctest.Test(t, func(t *testing.T) {
 		a := startCopying(t, "agg-1", t.TempDir(), retention{})
-		a.take(t, all.part(0, 40))
+		a.receive(t, all.part(0, 40))
 		var accepted atomic.Int64
 		e, _ := runExporter(t, a, func(ctx context.Context, entries []collect.Entry) error {
 			if len(entries) > 10 {
@@ -146,16 +146,16 @@ func TestSlowExportDoesNotStall(t *testing.T) {
 
 func TestDrainWaitsForLastRecordsUnlessExportFails(t *testing.T) {
 	t.Parallel()
-	all := written(t, 5, 50, "", nil)
+	all := newRunFrames(t, 5, 50, "", nil)
 	for failing, left := range map[bool]uint64{false: 0, true: 10} {
 		synctest.Test(t, func(t *testing.T) {
 			a, r := startCopying(t, "agg-1", t.TempDir(), retention{}), &receiver{}
-			a.take(t, all.part(0, 40))
+			a.receive(t, all.part(0, 40))
 			e, stop := runExporter(t, a, r.send)
 			synctest.Wait()
 
 			r.fail(failing)
-			a.take(t, all.part(40, 50))
+			a.receive(t, all.part(40, 50))
 			if s := statusAfter(e, 0); s.Waiting != 0 {
 				t.Errorf("status = %+v, want records in transit not counted as waiting", s)
 			}

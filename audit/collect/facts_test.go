@@ -37,7 +37,7 @@ func (s responseStream) Send(r *iapmeshv1.QueryResponse) error {
 
 // searchWithGaps returns the records that a query finds, and the codes of the coverage gaps that it
 // reports.
-func searchWithGaps(t *testing.T, a *archiving, req *query) (records []audit.Record, gaps string) {
+func searchWithGaps(t *testing.T, a *archiveFixture, req *query) (records []audit.Record, gaps string) {
 	t.Helper()
 	req = proto.CloneOf(req)
 	limited := req.Limit > 0
@@ -110,9 +110,9 @@ func (l *namedLog) longRequest(name string, who audit.Actor, source string, betw
 		Status: 200, BytesOut: 20 << 20})
 }
 
-func newFactsAggregator(t *testing.T) *archiving {
+func newFactsAggregator(t *testing.T) *archiveFixture {
 	t.Helper()
-	return newArchiving(t, func(c *collect.Config) {
+	return newArchiveFixture(t, func(c *collect.Config) {
 		c.Writer = func(node string) *audit.Writer {
 			return &audit.Writer{Node: node, Control: node == "n1", Proxy: node == "n2"}
 		}
@@ -125,7 +125,7 @@ type answerCase struct {
 }
 
 // checkAnswers sends the logs, and runs the queries before the records are indexed and after they are packed.
-func checkAnswers(t *testing.T, a *archiving, logs []*namedLog, cases []answerCase) {
+func checkAnswers(t *testing.T, a *archiveFixture, logs []*namedLog, cases []answerCase) {
 	t.Helper()
 	for _, l := range logs {
 		l.send(t, a.Aggregator, 0, len(l.bodies))
@@ -162,7 +162,7 @@ func checkAnswers(t *testing.T, a *archiving, logs []*namedLog, cases []answerCa
 var anaActor = audit.Actor{Subject: "okta/1", Email: "Ana@example.com", SessionID: "SESSION1A",
 	MintingProvisioningKey: "k1"}
 
-func TestSearchesFindFactsInDetails(t *testing.T) {
+func TestSearchMatchesValuesInRecordDetails(t *testing.T) {
 	t.Parallel()
 	const serviceKey = "5xq3k2m7a4vbn6cd"
 	control, proxy := newNamedLog("n1"), newNamedLog("n2")
@@ -234,7 +234,7 @@ func TestSearchesFindFactsInDetails(t *testing.T) {
 	}
 }
 
-func TestOldOutcomesAreJoinedOrReported(t *testing.T) {
+func TestSearchJoinsOldOutcomesToDecisionsOrReportsGap(t *testing.T) {
 	t.Parallel()
 	proxy := newNamedLog("n2")
 	proxy.longRequest("near", anaActor, "10.0.0.1", 0)
@@ -256,7 +256,7 @@ func TestOldOutcomesAreJoinedOrReported(t *testing.T) {
 	})
 }
 
-func TestSearchesReportFactsThatRecordsLack(t *testing.T) {
+func TestSearchReportsGapsForIncompleteRecords(t *testing.T) {
 	t.Parallel()
 	control := newNamedLog("n1")
 	control.action("session", audit.KindRevocation, "admin/o", "action", "revoke.session", "value", "SESSION1A")
@@ -273,7 +273,7 @@ func TestSearchesReportFactsThatRecordsLack(t *testing.T) {
 	})
 }
 
-func TestSearchForAServiceReportsOldRefusedTokens(t *testing.T) {
+func TestSearchByServiceReportsGapForOldRejectedTokens(t *testing.T) {
 	t.Parallel()
 	proxy := newNamedLog("n2")
 	proxy.add("token", audit.Record{Kind: audit.KindDecision, Decision: audit.Deny, Status: 401,
@@ -288,7 +288,7 @@ func TestSearchForAServiceReportsOldRefusedTokens(t *testing.T) {
 	})
 }
 
-func TestFollowReportsANewGap(t *testing.T) {
+func TestFollowQueryReportsNewCoverageGap(t *testing.T) {
 	t.Parallel()
 	a, proxy := newFactsAggregator(t), newNamedLog("n2")
 	proxy.longRequest("big", anaActor, "10.0.0.1", 0)
@@ -319,7 +319,7 @@ func TestFollowReportsANewGap(t *testing.T) {
 	}
 }
 
-func TestQueryRefusesAnEmptyKey(t *testing.T) {
+func TestQueryRejectsEmptyProvisioningKey(t *testing.T) {
 	t.Parallel()
 	err := newFactsAggregator(t).Query(&query{ProvisioningKeys: []string{"k1", ""}}, &countingStream{})
 	if !fault.Is(fault.FromStatus(err), fault.Invalid) {
@@ -327,7 +327,7 @@ func TestQueryRefusesAnEmptyKey(t *testing.T) {
 	}
 }
 
-func TestLimitedAnswerReportsOnlyTheGapsInItsPeriod(t *testing.T) {
+func TestLimitedQueryReportsOnlyGapsInReturnedPeriod(t *testing.T) {
 	t.Parallel()
 	proxy := newNamedLog("n2")
 	oldCount := audit.Record{Kind: audit.KindRefusals, Refusals: &audit.Span{Count: 9, Reason: "invalid_token"}}

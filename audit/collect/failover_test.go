@@ -18,19 +18,19 @@ import (
 )
 
 // faultyAggregator is a fake aggregator client. Its answer function decides the response to each message.
-type sick struct {
+type faultyAggregator struct {
 	answer func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error)
 }
 
-func (s sick) Ship(
+func (s faultyAggregator) Ship(
 	ctx context.Context, _ ...grpc.CallOption,
 ) (iapmeshv1.AuditIngestService_ShipClient, error) {
-	return &sickStream{sick: s, ctx: ctx, out: make(chan *iapmeshv1.ShipResponse, 1),
+	return &faultyStream{faultyAggregator: s, ctx: ctx, out: make(chan *iapmeshv1.ShipResponse, 1),
 		failed: make(chan error, 1)}, nil
 }
 
-type sickStream struct {
-	sick
+type faultyStream struct {
+	faultyAggregator
 	grpc.ClientStream
 	ctx    context.Context
 	out    chan *iapmeshv1.ShipResponse
@@ -38,10 +38,10 @@ type sickStream struct {
 	n      int
 }
 
-func (s *sickStream) CloseSend() error             { return nil }
-func (s *sickStream) Header() (metadata.MD, error) { return nil, nil }
+func (s *faultyStream) CloseSend() error             { return nil }
+func (s *faultyStream) Header() (metadata.MD, error) { return nil, nil }
 
-func (s *sickStream) Send(m *iapmeshv1.ShipRequest) error {
+func (s *faultyStream) Send(m *iapmeshv1.ShipRequest) error {
 	s.n++
 	answer, err := s.answer(s.n, m)
 	if err != nil {
@@ -57,7 +57,7 @@ func (s *sickStream) Send(m *iapmeshv1.ShipRequest) error {
 	return nil
 }
 
-func (s *sickStream) Recv() (*iapmeshv1.ShipResponse, error) {
+func (s *faultyStream) Recv() (*iapmeshv1.ShipResponse, error) {
 	select {
 	case m := <-s.out:
 		return m, nil
@@ -68,32 +68,32 @@ func (s *sickStream) Recv() (*iapmeshv1.ShipResponse, error) {
 	}
 }
 
-func joinResponse(n int) *iapmeshv1.ShipResponse {
+func welcomeOnFirstMessage(n int) *iapmeshv1.ShipResponse {
 	if n > 1 {
 		return nil
 	}
 	return &iapmeshv1.ShipResponse{Message: &iapmeshv1.ShipResponse_Welcome{Welcome: &iapmeshv1.ShipWelcome{}}}
 }
 
-func TestASickAggregatorIsLeftForAHealthyOne(t *testing.T) {
+func TestShipperFailsOverToHealthyAggregator(t *testing.T) {
 	t.Parallel()
 	for name, connect := range map[string]func() (iapmeshv1.AuditIngestServiceClient, error){
 		"dead": func() (iapmeshv1.AuditIngestServiceClient, error) { return nil, errors.New("connection refused") },
 		"hangs": func() (iapmeshv1.AuditIngestServiceClient, error) {
-			return sick{func(int, *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) { return nil, nil }}, nil
+			return faultyAggregator{func(int, *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) { return nil, nil }}, nil
 		},
 		"never acknowledges": func() (iapmeshv1.AuditIngestServiceClient, error) {
-			return sick{func(n int,
+			return faultyAggregator{func(n int,
 				_ *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) {
-				return joinResponse(n), nil
+				return welcomeOnFirstMessage(n), nil
 			}}, nil
 		},
 		"cannot write": func() (iapmeshv1.AuditIngestServiceClient, error) {
-			return sick{func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) {
+			return faultyAggregator{func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) {
 				if m.GetCheckpoint() != nil {
 					return nil, status.Error(codes.Unavailable, "no space left on device")
 				}
-				return joinResponse(n), nil
+				return welcomeOnFirstMessage(n), nil
 			}}, nil
 		},
 	} {
@@ -123,7 +123,7 @@ func TestASickAggregatorIsLeftForAHealthyOne(t *testing.T) {
 
 // The shipper retries the failed near aggregator with increasing backoff, and sends it new records once it
 // recovers. No record is stored by both aggregators.
-func TestANodeReturnsToTheNearAggregator(t *testing.T) {
+func TestShipperFailsBackToNearAggregator(t *testing.T) {
 	t.Parallel()
 	near, far := serve(t, t.TempDir()), serve(t, t.TempDir())
 	var clock, tries atomic.Int64
@@ -191,7 +191,7 @@ func TestANodeReturnsToTheNearAggregator(t *testing.T) {
 
 // Once the node is back on the near aggregator, it has no other reason to contact the far one. It must
 // still notice when the far aggregator recovers.
-func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
+func TestFallbackAggregatorIsReportedFailingUntilItStoresRecords(t *testing.T) {
 	t.Parallel()
 	near, far := serve(t, t.TempDir()), serve(t, t.TempDir())
 	var clock atomic.Int64
@@ -209,11 +209,11 @@ func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
 			case farStores.Load():
 				return far.client("n1")
 			}
-			return sick{func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) {
+			return faultyAggregator{func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) {
 				if m.GetCheckpoint() != nil {
 					return nil, status.Error(codes.Unavailable, "no space left on device")
 				}
-				return joinResponse(n), nil
+				return welcomeOnFirstMessage(n), nil
 			}}, func() {}, nil
 		},
 	})

@@ -15,7 +15,7 @@ import (
 
 // A compromised proxy writes records in the name of others and with arbitrary dates. The aggregator stores
 // all of them, because one proof covers the whole log, but readers must not be deceived.
-func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
+func TestForgedRecordsFromProxyAreStoredButFlagged(t *testing.T) {
 	t.Parallel()
 	registry := prometheus.NewRegistry()
 	a, err := collect.Open(collect.Config{
@@ -48,8 +48,8 @@ func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
 		`{"kind":"decision","time":"2026-01-01T00:00:00Z","request_id":"twice","node":"n1","NODE":"n2"}`,
 		"not a record")
 
-	h := newHistory("n1", bodies...)
-	if _, answers, err := say(a, "n1", h.framesMessage(), h.note(t, "n1")); len(answers) != 1 ||
+	h := newHandmadeLog("n1", bodies...)
+	if _, answers, err := shipMessages(a, "n1", h.framesMessage(), h.checkpointMessage(t, "n1")); len(answers) != 1 ||
 		answers[0].GetAck().GetNextSeq() != uint64(len(bodies)) {
 		t.Fatalf("shipping: replies %v, error %v; want all records acknowledged, or else a healthy node could get stuck",
 			answers, err)

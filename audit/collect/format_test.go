@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fileformat"
 )
 
-func TestANewerStoreIsLeftAlone(t *testing.T) {
+func TestStoreWithNewerFormatIsRejectedAndUnchanged(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	if err := open(t, dir).Close(); err != nil {

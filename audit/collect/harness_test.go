@@ -73,7 +73,7 @@ func open(t testing.TB, dir string) *collect.Aggregator {
 
 func openWith(t testing.TB, dir string, metrics prometheus.Registerer) *collect.Aggregator {
 	t.Helper()
-	return openKeeping(t, dir, metrics, retention{})
+	return openWithRetention(t, dir, metrics, retention{})
 }
 
 // retention holds an aggregator's retention limits and its clock.
@@ -84,7 +84,7 @@ type retention struct {
 }
 
 // openWithRetention is like openWith, but the aggregator deletes old records.
-func openKeeping(t testing.TB, dir string, metrics prometheus.Registerer, r retention) *collect.Aggregator {
+func openWithRetention(t testing.TB, dir string, metrics prometheus.Registerer, r retention) *collect.Aggregator {
 	t.Helper()
 	a, err := collect.Open(collect.Config{
 		Keep: r.keep, KeepBytes: r.bytes, Now: r.now,
@@ -186,7 +186,7 @@ func (s *server) client(node string) (iapmeshv1.AuditIngestServiceClient, func()
 	if err != nil {
 		return nil, nil, err
 	}
-	return as{iapmeshv1.NewAuditIngestServiceClient(conn), node}, func() { conn.Close() }, nil
+	return namedClient{iapmeshv1.NewAuditIngestServiceClient(conn), node}, func() { conn.Close() }, nil
 }
 
 func startWith(t testing.TB, name, dir string, cfg collect.ShipperConfig) *node {
@@ -207,28 +207,28 @@ func startWithClock(t testing.TB, name, dir string, cfg collect.ShipperConfig, n
 
 	spooling, endSpool := context.WithCancel(context.Background())
 	shipping, endShipper := context.WithCancel(context.Background())
-	var ground, wire sync.WaitGroup
-	ground.Go(func() { _ = s.Run(spooling) })
+	var spoolGroup, shipperGroup sync.WaitGroup
+	spoolGroup.Go(func() { _ = s.Run(spooling) })
 	eventually(t, "the spool has preallocated its segments", func() bool { return s.Bytes() >= 3<<20 })
-	wire.Go(func() { _ = shipper.Run(shipping) })
+	shipperGroup.Go(func() { _ = shipper.Run(shipping) })
 
 	n := &node{Spool: s, shipper: shipper, stop: sync.OnceFunc(func() {
 		endShipper()
-		wire.Wait()
+		shipperGroup.Wait()
 		endSpool()
-		ground.Wait()
+		spoolGroup.Wait()
 	})}
 	t.Cleanup(n.stop)
 	return n
 }
 
 // namedClient is an ingest client that sends its node name in the gRPC metadata.
-type as struct {
+type namedClient struct {
 	iapmeshv1.AuditIngestServiceClient
 	node string
 }
 
-func (c as) Ship(
+func (c namedClient) Ship(
 	ctx context.Context, opts ...grpc.CallOption,
 ) (iapmeshv1.AuditIngestService_ShipClient, error) {
 	return c.AuditIngestServiceClient.Ship(metadata.AppendToOutgoingContext(ctx, "node", c.node), opts...)

@@ -24,15 +24,15 @@ import (
 const run = audit.Run(0x0192000000000001)
 
 // handmadeLog is an audit log with arbitrary record bodies, as a misbehaving node could write it.
-type history struct {
+type handmadeLog struct {
 	node   string
 	run    audit.Run
 	tree   *audit.Tree
 	frames []byte
 }
 
-func newHistory(node string, bodies ...string) *history {
-	h := &history{node: node, run: run, tree: audit.NewTree()}
+func newHandmadeLog(node string, bodies ...string) *handmadeLog {
+	h := &handmadeLog{node: node, run: run, tree: audit.NewTree()}
 	for _, b := range bodies {
 		h.frames = audit.AppendFrame(h.frames, audit.Frame{Run: h.run, Seq: h.tree.Size(), Body: []byte(b)})
 		h.tree.Append(audit.LeafHash([]byte(b)))
@@ -40,11 +40,11 @@ func newHistory(node string, bodies ...string) *history {
 	return h
 }
 
-func (h *history) framesMessage() *iapmeshv1.ShipRequest {
+func (h *handmadeLog) framesMessage() *iapmeshv1.ShipRequest {
 	return &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{Run: h.run.String(), Frames: h.frames}}}
 }
 
-func (h *history) note(t testing.TB, by string) *iapmeshv1.ShipRequest {
+func (h *handmadeLog) checkpointMessage(t testing.TB, by string) *iapmeshv1.ShipRequest {
 	t.Helper()
 	c := audit.Checkpoint{Mesh: "m", Node: h.node, Run: h.run, Size: h.tree.Size(), Root: h.tree.Root(),
 		Time: time.Unix(1_800_000_000, 0)}
@@ -57,7 +57,7 @@ func (h *history) note(t testing.TB, by string) *iapmeshv1.ShipRequest {
 
 // scriptedShipStream is an in-memory Ship stream. The in field holds the node's messages, and the out field
 // collects the aggregator's replies.
-type conversation struct {
+type scriptedShipStream struct {
 	grpc.ServerStream
 	ctx context.Context
 	in  []*iapmeshv1.ShipRequest
@@ -66,9 +66,9 @@ type conversation struct {
 	before func(left int) // if set, called before each incoming message with the number of messages left
 }
 
-func (c *conversation) Context() context.Context { return c.ctx }
+func (c *scriptedShipStream) Context() context.Context { return c.ctx }
 
-func (c *conversation) Recv() (*iapmeshv1.ShipRequest, error) {
+func (c *scriptedShipStream) Recv() (*iapmeshv1.ShipRequest, error) {
 	if len(c.in) == 0 {
 		return nil, context.Canceled
 	}
@@ -80,18 +80,18 @@ func (c *conversation) Recv() (*iapmeshv1.ShipRequest, error) {
 	return m, nil
 }
 
-func (c *conversation) Send(m *iapmeshv1.ShipResponse) error {
+func (c *scriptedShipStream) Send(m *iapmeshv1.ShipResponse) error {
 	c.out = append(c.out, m)
 	return nil
 }
 
 // shipMessages sends a hello and then the given messages as node. It returns the welcome and the replies
 // that follow it.
-func say(
+func shipMessages(
 	a *collect.Aggregator, node string, in ...*iapmeshv1.ShipRequest,
 ) (*iapmeshv1.ShipWelcome, []*iapmeshv1.ShipResponse, error) {
 	hello := &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Hello{Hello: &iapmeshv1.ShipHello{Runs: []string{run.String()}}}}
-	c := &conversation{ctx: metadata.NewIncomingContext(context.Background(), metadata.Pairs("node", node)),
+	c := &scriptedShipStream{ctx: metadata.NewIncomingContext(context.Background(), metadata.Pairs("node", node)),
 		in: slices.Concat([]*iapmeshv1.ShipRequest{hello}, in)}
 	err := fault.FromStatus(a.Ship(c))
 	if len(c.out) == 0 {
@@ -102,7 +102,7 @@ func say(
 
 // The aggregator limits what it accepts from a removed node: the bytes, the number of runs, and the records
 // that no checkpoint proves.
-func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
+func TestAggregatorLimitsIngestFromRemovedNode(t *testing.T) {
 	t.Parallel()
 	trusted := false
 	open := func() *collect.Aggregator {
@@ -119,44 +119,44 @@ func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
 	}
 
 	a := open()
-	h := newHistory("n1", `{"kind":"run"}`, `{"kind":"decision"}`)
-	if _, out, err := say(a, "n1", h.framesMessage(), h.note(t, "n1")); fault.Is(err, fault.Exhausted) ||
+	h := newHandmadeLog("n1", `{"kind":"run"}`, `{"kind":"decision"}`)
+	if _, out, err := shipMessages(a, "n1", h.framesMessage(), h.checkpointMessage(t, "n1")); fault.Is(err, fault.Exhausted) ||
 		len(out) != 1 || out[0].GetAck().GetNextSeq() != 2 {
 		t.Fatalf("shipping the removed node's remaining records: replies %v, error %v; want an acknowledgement of 2 records",
 			out, err)
 	}
 
-	begin := func(n int) (err error) { // starts n empty runs
+	startRuns := func(n int) (err error) { // starts n empty runs
 		for i := 0; err == nil && i < n; i++ {
 			none := &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{Run: audit.Run(uint64(run) + uint64(i) + 1).String()}}}
-			if _, _, err = say(a, "n1", none); !fault.Is(err, fault.Exhausted) {
+			if _, _, err = shipMessages(a, "n1", none); !fault.Is(err, fault.Exhausted) {
 				err = nil // any other error only marks the end of the stream
 			}
 		}
 		return err
 	}
 
-	if err := begin(100); !fault.Is(err, fault.Exhausted) {
+	if err := startRuns(100); !fault.Is(err, fault.Exhausted) {
 		t.Errorf("starting 100 runs as a removed node: got error %v, want Exhausted", err)
 	}
-	if _, _, err := say(a, "n1", h.note(t, "n1")); fault.Is(err, fault.Exhausted) {
+	if _, _, err := shipMessages(a, "n1", h.checkpointMessage(t, "n1")); fault.Is(err, fault.Exhausted) {
 		t.Errorf("checkpoint for a known run: got error %v, want it not to be Exhausted", err)
 	}
 
 	trusted = true
-	if err := begin(100); err != nil {
+	if err := startRuns(100); err != nil {
 		t.Errorf("starting 100 runs once the node is trusted again: got error %v, want none", err)
 	}
 
 	trusted = false
 	for records, refused := range map[int]bool{100: false, 200: true} { // 6 MB and 12 MB without a checkpoint
-		fat := newHistory("n1")
+		fat := newHandmadeLog("n1")
 		for range records {
 			fat.frames = audit.AppendFrame(fat.frames,
 				audit.Frame{Run: run, Seq: fat.tree.Size(), Body: make([]byte, 60<<10)})
 			fat.tree.Append(audit.LeafHash(make([]byte, 60<<10)))
 		}
-		if _, _, err := say(open(), "n1", fat.framesMessage()); fault.Is(err, fault.Exhausted) != refused {
+		if _, _, err := shipMessages(open(), "n1", fat.framesMessage()); fault.Is(err, fault.Exhausted) != refused {
 			t.Errorf("%d large records without a checkpoint: got error %v, want Exhausted = %v", records, err, refused)
 		}
 	}
@@ -164,22 +164,22 @@ func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
 
 // blockingSigner blocks in Sign until release is closed. Meanwhile the caller holds the lock of a run, as
 // it would with an unresponsive disk.
-type stalling struct {
+type blockingSigner struct {
 	audit.Signer
-	asked, let chan struct{}
+	asked, release chan struct{}
 }
 
-func (s *stalling) Sign(message []byte) ([]byte, error) {
+func (s *blockingSigner) Sign(message []byte) ([]byte, error) {
 	s.asked <- struct{}{}
-	<-s.let
+	<-s.release
 	return s.Signer.Sign(message)
 }
 
 // A removed node that ships its remaining records may have to wait for its run's lock. Other nodes must not
 // wait with it.
-func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
+func TestRemovedNodeDoesNotBlockIngestOfOthers(t *testing.T) {
 	t.Parallel()
-	disk := &stalling{audit.SignWith(key("agg")), make(chan struct{}), make(chan struct{})}
+	disk := &blockingSigner{audit.SignWith(key("agg")), make(chan struct{}), make(chan struct{})}
 	admitting := make(chan string, 100)
 	a, err := collect.Open(collect.Config{
 		Dir: t.TempDir(), Mesh: "m", Node: "agg", Signer: disk, NodeKey: public,
@@ -196,18 +196,18 @@ func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	first, more, other := newHistory("n1", "a"), newHistory("n1", "a", "b"), newHistory("n2", "a")
-	note := first.note(t, "n1")
+	first, more, other := newHandmadeLog("n1", "a"), newHandmadeLog("n1", "a", "b"), newHandmadeLog("n2", "a")
+	note := first.checkpointMessage(t, "n1")
 	var waiting sync.WaitGroup
-	waiting.Go(func() { _, _, _ = say(a, "n1", first.framesMessage(), note) })
+	waiting.Go(func() { _, _, _ = shipMessages(a, "n1", first.framesMessage(), note) })
 	t.Cleanup(func() {
-		close(disk.let)
+		close(disk.release)
 		waiting.Wait()
 		a.Close()
 	})
 
 	<-disk.asked
-	waiting.Go(func() { _, _, _ = say(a, "n1", more.framesMessage()) })
+	waiting.Go(func() { _, _, _ = shipMessages(a, "n1", more.framesMessage()) })
 	for range 3 { // one check each for the frames, the checkpoint and the second stream's frames
 		if node := <-admitting; node != "n1" {
 			t.Fatalf("Trusted was called for node %s, want n1", node)
@@ -216,7 +216,7 @@ func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 
 	done := make(chan error, 1)
 	go func() {
-		_, _, err := say(a, "n2", other.framesMessage())
+		_, _, err := shipMessages(a, "n2", other.framesMessage())
 		done <- err
 	}()
 	select {
@@ -230,14 +230,14 @@ func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 }
 
 // A stream may outlive its store. It must not write to the store after Close.
-func TestNothingIsWrittenOnceTheStoreIsClosed(t *testing.T) {
+func TestShipWritesNothingAfterStoreIsClosed(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	a := open(t, dir)
-	h := newHistory("n1", "a", "b")
-	c := &conversation{ctx: metadata.NewIncomingContext(t.Context(), metadata.Pairs("node", "n1")),
+	h := newHandmadeLog("n1", "a", "b")
+	c := &scriptedShipStream{ctx: metadata.NewIncomingContext(t.Context(), metadata.Pairs("node", "n1")),
 		in: []*iapmeshv1.ShipRequest{
-			{Message: &iapmeshv1.ShipRequest_Hello{Hello: &iapmeshv1.ShipHello{}}}, h.framesMessage(), h.note(t, "n1"),
+			{Message: &iapmeshv1.ShipRequest_Hello{Hello: &iapmeshv1.ShipHello{}}}, h.framesMessage(), h.checkpointMessage(t, "n1"),
 		}}
 	c.before = func(left int) {
 		if left == 1 {
@@ -258,20 +258,20 @@ func TestNothingIsWrittenOnceTheStoreIsClosed(t *testing.T) {
 	}
 }
 
-func TestTheAggregatorRefuses(t *testing.T) {
+func TestAggregatorRejectsInvalidShipMessages(t *testing.T) {
 	t.Parallel()
-	good := newHistory("n1", `{"kind":"run"}`, `{"kind":"decision"}`)
-	tail := newHistory("n1", "a", "b", "c")
+	good := newHandmadeLog("n1", `{"kind":"run"}`, `{"kind":"decision"}`)
+	tail := newHandmadeLog("n1", "a", "b", "c")
 	_, n, _ := audit.DecodeFrame(tail.frames)
 	tail.frames = tail.frames[n:]
-	flipped := newHistory("n1", "a")
+	flipped := newHandmadeLog("n1", "a")
 	flipped.frames[audit.FrameHeader] ^= 1
-	elsewhere := newHistory("n1", "a")
+	elsewhere := newHandmadeLog("n1", "a")
 	elsewhere.run++
-	noteInside := newHistory("n1", "a")
+	noteInside := newHandmadeLog("n1", "a")
 	noteInside.frames = audit.AppendFrame(nil,
 		audit.Frame{Kind: audit.CheckpointFrame, Run: run, Body: []byte("x")})
-	badEdge := newHistory("n1")
+	badEdge := newHandmadeLog("n1")
 	badEdge.frames = audit.AppendFrame(nil, audit.Frame{Kind: audit.EdgeFrame, Run: run, Seq: 5,
 		Body: []byte{0, 1}})
 	otherMesh := audit.Checkpoint{Mesh: "m2", Node: "n1", Run: run, Time: time.Unix(1, 0)}
@@ -285,12 +285,12 @@ func TestTheAggregatorRefuses(t *testing.T) {
 		in   []*iapmeshv1.ShipRequest
 		kind fault.Kind
 	}{
-		"another key's checkpoint": {"n1", []*iapmeshv1.ShipRequest{good.framesMessage(), good.note(t, "n2")},
+		"another key's checkpoint": {"n1", []*iapmeshv1.ShipRequest{good.framesMessage(), good.checkpointMessage(t, "n2")},
 			fault.Denied},
-		"another node's checkpoint": {"n2", []*iapmeshv1.ShipRequest{good.framesMessage(), good.note(t, "n1")},
+		"another node's checkpoint": {"n2", []*iapmeshv1.ShipRequest{good.framesMessage(), good.checkpointMessage(t, "n1")},
 			fault.Denied},
 		"a node without a key": {"stranger",
-			[]*iapmeshv1.ShipRequest{good.framesMessage(), good.note(t, "n1")}, fault.NotFound},
+			[]*iapmeshv1.ShipRequest{good.framesMessage(), good.checkpointMessage(t, "n1")}, fault.NotFound},
 		"a path for a name": {"..", nil, fault.Invalid},
 		"a gap":             {"n1", []*iapmeshv1.ShipRequest{tail.framesMessage()}, fault.Invalid},
 		"a flipped bit":     {"n1", []*iapmeshv1.ShipRequest{flipped.framesMessage()}, fault.Invalid},
@@ -298,7 +298,7 @@ func TestTheAggregatorRefuses(t *testing.T) {
 			[]*iapmeshv1.ShipRequest{{Message: &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{Run: elsewhere.run.String(), Frames: good.frames}}}}, fault.Invalid},
 		"a note among frames":        {"n1", []*iapmeshv1.ShipRequest{noteInside.framesMessage()}, fault.Invalid},
 		"an edge that is none":       {"n1", []*iapmeshv1.ShipRequest{badEdge.framesMessage()}, fault.Invalid},
-		"a checkpoint of the future": {"n1", []*iapmeshv1.ShipRequest{good.note(t, "n1")}, fault.Invalid},
+		"a checkpoint of the future": {"n1", []*iapmeshv1.ShipRequest{good.checkpointMessage(t, "n1")}, fault.Invalid},
 		"another mesh": {"n1",
 			[]*iapmeshv1.ShipRequest{{Message: &iapmeshv1.ShipRequest_Checkpoint{Checkpoint: &iapmeshv1.ShipCheckpoint{
 				Run: run.String(), Note: foreign}}}}, fault.Invalid},
@@ -311,7 +311,7 @@ func TestTheAggregatorRefuses(t *testing.T) {
 			a := open(t, t.TempDir())
 			defer a.Close()
 
-			_, answers, err := say(a, tc.node, tc.in...)
+			_, answers, err := shipMessages(a, tc.node, tc.in...)
 			if !fault.Is(err, tc.kind) || len(answers) != 0 {
 				t.Errorf("Ship: got error %v and replies %v, want kind %v and no replies", err, answers, tc.kind)
 			}
@@ -322,21 +322,21 @@ func TestTheAggregatorRefuses(t *testing.T) {
 	}
 }
 
-func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
+func TestAggregatorReportsForkAndRejectsRestOfRun(t *testing.T) {
 	t.Parallel()
-	first, other := newHistory("n1", "a", "b", "c"), newHistory("n1", "a", "X", "c")
-	longer := newHistory("n1", "a", "b", "c", "d")
+	first, other := newHandmadeLog("n1", "a", "b", "c"), newHandmadeLog("n1", "a", "X", "c")
+	longer := newHandmadeLog("n1", "a", "b", "c", "d")
 	for name, in := range map[string][]*iapmeshv1.ShipRequest{
 		"other records":         {other.framesMessage()},
-		"another signed root":   {other.note(t, "n1")},
-		"a root that is none's": {longer.framesMessage(), newHistory("n1", "a", "b", "c", "D").note(t, "n1")},
+		"another signed root":   {other.checkpointMessage(t, "n1")},
+		"a root that is none's": {longer.framesMessage(), newHandmadeLog("n1", "a", "b", "c", "D").checkpointMessage(t, "n1")},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
 			a := open(t, dir)
-			_, answers, _ := say(a, "n1", first.framesMessage(), first.note(t, "n1"), first.framesMessage(),
-				first.note(t, "n1"))
+			_, answers, _ := shipMessages(a, "n1", first.framesMessage(), first.checkpointMessage(t, "n1"), first.framesMessage(),
+				first.checkpointMessage(t, "n1"))
 			if len(answers) != 2 || answers[0].GetAck().GetNextSeq() != 3 || answers[1].GetAck() == nil {
 				t.Fatalf("replies to the original log, sent twice = %v; want two acknowledgements, starting with 3 records",
 					answers)
@@ -345,7 +345,7 @@ func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
 				t.Error("the acknowledged root differs from the root of the original log")
 			}
 
-			_, answers, _ = say(a, "n1", in...)
+			_, answers, _ = shipMessages(a, "n1", in...)
 			if len(answers) != 1 || answers[0].GetFork() == nil {
 				t.Fatalf("replies to the conflicting log = %v, want one fork notice", answers)
 			}
@@ -359,7 +359,7 @@ func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
 			}
 			a = open(t, dir)
 			defer a.Close()
-			_, answers, _ = say(a, "n1", longer.framesMessage(), longer.note(t, "n1"))
+			_, answers, _ = shipMessages(a, "n1", longer.framesMessage(), longer.checkpointMessage(t, "n1"))
 			if len(answers) != 2 || !answers[0].GetFork().GetExact() || answers[0].GetFork().GetSeq() != 3 ||
 				answers[1].GetFork() == nil {
 				t.Errorf("replies after a restart = %v, want two fork notices, the first naming exactly record 3", answers)
@@ -377,30 +377,30 @@ func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
 	}
 }
 
-func TestWelcomeSaysWhereToGoOn(t *testing.T) {
+func TestWelcomeReportsResumePosition(t *testing.T) {
 	t.Parallel()
 	a := open(t, t.TempDir())
 	defer a.Close()
-	h := newHistory("n1", "a", "b")
-	if w, _, _ := say(a, "n1", h.framesMessage(), h.note(t, "n1")); len(w.GetPositions()) != 0 {
+	h := newHandmadeLog("n1", "a", "b")
+	if w, _, _ := shipMessages(a, "n1", h.framesMessage(), h.checkpointMessage(t, "n1")); len(w.GetPositions()) != 0 {
 		t.Errorf("first welcome = %v, want no positions", w)
 	}
 
-	longer := newHistory("n1", "a", "b", "c")
-	w, _, _ := say(a, "n1", longer.framesMessage()) // without a checkpoint, the new record must be sent again
+	longer := newHandmadeLog("n1", "a", "b", "c")
+	w, _, _ := shipMessages(a, "n1", longer.framesMessage()) // without a checkpoint, the new record must be sent again
 	if len(w.GetPositions()) != 1 || w.GetPositions()[0].GetNextSeq() != 2 {
 		t.Errorf("welcome after two proved records = %v, want one position with next record 2", w)
 	}
-	if w, _, _ = say(a, "n1"); w.GetPositions()[0].GetNextSeq() != 2 {
+	if w, _, _ = shipMessages(a, "n1"); w.GetPositions()[0].GetNextSeq() != 2 {
 		t.Errorf("welcome after an unproved record = %v, want the next record to stay 2", w)
 	}
 
-	if w, _, _ := say(a, "n2"); len(w.GetPositions()) != 0 {
+	if w, _, _ := shipMessages(a, "n2"); len(w.GetPositions()) != 0 {
 		t.Errorf("welcome for another node = %v, want no positions", w)
 	}
 }
 
-func TestOneProcessHoldsTheStore(t *testing.T) {
+func TestOpenRejectsStoreThatIsAlreadyOpen(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	a := open(t, dir)
@@ -418,8 +418,8 @@ func TestOneProcessHoldsTheStore(t *testing.T) {
 }
 
 func FuzzShip(f *testing.F) {
-	h := newHistory("n1", "a", "b")
-	f.Add(h.frames, h.note(f, "n1").GetCheckpoint().GetNote())
+	h := newHandmadeLog("n1", "a", "b")
+	f.Add(h.frames, h.checkpointMessage(f, "n1").GetCheckpoint().GetNote())
 	f.Add(audit.AppendFrame(nil, audit.EdgeOf(run, h.tree)), []byte("x\n\n— y z\n"))
 	f.Add([]byte{0, 0, 0, 0, 1}, []byte{})
 
@@ -433,7 +433,7 @@ func FuzzShip(f *testing.F) {
 		a := open(t, sub)
 		defer a.Close()
 
-		_, answers, _ := say(a, "n1",
+		_, answers, _ := shipMessages(a, "n1",
 			&iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{Run: run.String(), Frames: frames}}},
 			&iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Checkpoint{Checkpoint: &iapmeshv1.ShipCheckpoint{Run: run.String(), Note: note}}})
 		for _, m := range answers {
@@ -447,10 +447,10 @@ func FuzzShip(f *testing.F) {
 }
 
 func FuzzStoredSegment(f *testing.F) {
-	h := newHistory("n1", `{"kind":"decision"}`, `{"kind":"outcome"}`)
+	h := newHandmadeLog("n1", `{"kind":"decision"}`, `{"kind":"outcome"}`)
 	seg := append(audit.AppendFrame(nil, audit.EdgeOf(run, audit.NewTree())), h.frames...)
 	noted := audit.AppendFrame(bytes.Clone(seg), audit.Frame{Kind: audit.CheckpointFrame, Run: run, Seq: 2,
-		Body: h.note(f, "n1").GetCheckpoint().GetNote()})
+		Body: h.checkpointMessage(f, "n1").GetCheckpoint().GetNote()})
 	f.Add(noted)
 	f.Add(seg[:len(seg)-3])
 	f.Add(append(bytes.Clone(noted), noted...))
@@ -483,7 +483,7 @@ func FuzzStoredSegment(f *testing.F) {
 			}
 		}
 
-		if _, _, err := say(a, "n1", h.framesMessage()); fault.Is(err, fault.Internal) {
+		if _, _, err := shipMessages(a, "n1", h.framesMessage()); fault.Is(err, fault.Internal) {
 			t.Errorf("Ship: got error %v, want anything but Internal", err)
 		}
 	})

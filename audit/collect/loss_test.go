@@ -19,9 +19,9 @@ import (
 
 // staticAggregator is a fake aggregator that sends all of its frames regardless of the request, as release
 // 0.2 does.
-type holding struct {
+type staticAggregator struct {
 	iapmeshv1.AuditServiceClient
-	held stretch
+	held runFrames
 }
 
 type heldStream struct {
@@ -31,10 +31,10 @@ type heldStream struct {
 
 func (f heldStream) Recv() (*iapmeshv1.FetchResponse, error) { return f.Answer.Recv() }
 
-func (h holding) Fetch(
+func (h staticAggregator) Fetch(
 	context.Context, *iapmeshv1.FetchRequest, ...grpc.CallOption,
 ) (iapmeshv1.AuditService_FetchClient, error) {
-	return heldStream{Answer: answer("agg", h.held)}, nil
+	return heldStream{Answer: fetchAnswer("agg", h.held)}, nil
 }
 
 // checkOf returns a Check for a mesh that consists of the proxy n1 and an aggregator that has just joined.
@@ -50,21 +50,21 @@ func checkOf(client iapmeshv1.AuditServiceClient) *collect.Check {
 }
 
 // threeRuns returns the runs 5, 6 and 7, with 50 records each. Each run names its predecessor.
-func threeRuns(t *testing.T) (a, b, c stretch) {
+func threeRuns(t *testing.T) (a, b, c runFrames) {
 	t.Helper()
-	after := func(s stretch) map[string]string {
-		report, _ := collect.VerifyTogether([]collect.Answer{answer("a", s)}, verifier())
+	after := func(s runFrames) map[string]string {
+		report, _ := collect.VerifyTogether([]collect.Answer{fetchAnswer("a", s)}, verifier())
 		return map[string]string{"previous_run": report.Runs[0].Run, "previous_size": "50",
 			"previous_root": report.Runs[0].Root}
 	}
-	a = written(t, 5, 50, "", nil)
-	b = written(t, 6, 50, "", after(a))
-	return a, b, written(t, 7, 50, "", after(b))
+	a = newRunFrames(t, 5, 50, "", nil)
+	b = newRunFrames(t, 6, 50, "", after(a))
+	return a, b, newRunFrames(t, 7, 50, "", after(b))
 }
 
 // formatLosses formats losses as RUN:FROM-RUN:TO, with a question mark if the records exist but are
 // unproved.
-func ranges(losses []audit.Loss) string {
+func formatLosses(losses []audit.Loss) string {
 	var all []string
 	for _, l := range losses {
 		text := fmt.Sprintf("%s:%d-%s:%d", strings.TrimLeft(l.Run, "0"), l.From, strings.TrimLeft(l.ToRun, "0"), l.To)
@@ -77,7 +77,7 @@ func ranges(losses []audit.Loss) string {
 }
 
 // acceptLosses returns the entries that the leader would store if an owner accepted the proof's losses.
-func accept(p *collect.Proof) (all []*iapmeshv1.AcceptedLoss) {
+func acceptLosses(p *collect.Proof) (all []*iapmeshv1.AcceptedLoss) {
 	for _, req := range p.AcceptRequests("a disk failed") {
 		all = append(all, &iapmeshv1.AcceptedLoss{Id: req.Id, Ranges: req.Ranges, Reason: req.Reason})
 	}
@@ -85,26 +85,26 @@ func accept(p *collect.Proof) (all []*iapmeshv1.AcceptedLoss) {
 }
 
 // deletedBefore returns what remains of a run after retention has deleted the records before seq.
-func (s stretch) deletedBefore(t *testing.T, seq uint64) stretch {
+func (s runFrames) deletedBefore(t *testing.T, seq uint64) runFrames {
 	t.Helper()
 	at := slices.IndexFunc(s, func(f audit.Frame) bool { return f.Kind == audit.CheckpointFrame && f.Seq == seq })
 	tree, err := s[at+1].Tree()
 	if err != nil {
 		t.Fatal(err)
 	}
-	return append(stretch{audit.DeletedEdge(s[0].Run, tree, time.Unix(1000, 0))}, s[at:]...)
+	return append(runFrames{audit.DeletedEdge(s[0].Run, tree, time.Unix(1000, 0))}, s[at:]...)
 }
 
-func (s stretch) withoutAll(kind audit.FrameKind, from uint64) stretch {
+func (s runFrames) withoutAll(kind audit.FrameKind, from uint64) runFrames {
 	return slices.DeleteFunc(slices.Clone(s), func(f audit.Frame) bool { return f.Kind == kind && f.Seq >= from })
 }
 
-func TestALossIsNamedExactlyAndCanBeAccepted(t *testing.T) {
+func TestLossIsReportedExactlyAndCanBeAccepted(t *testing.T) {
 	t.Parallel()
 	a, b, c := threeRuns(t)
 
 	for name, tc := range map[string]struct {
-		held stretch
+		held runFrames
 		want string
 	}{
 		"a stretch":            {slices.Concat(a, b.part(0, 10), b.part(30, 50), c), "6:10-6:30"},
@@ -116,25 +116,25 @@ func TestALossIsNamedExactlyAndCanBeAccepted(t *testing.T) {
 		"all before a record":  {c.part(20, 50), ":0-7:0 7:0-7:20"},
 		"all between two runs": {slices.Concat(a.part(0, 30), c.part(20, 50)), "5:30-7:0 7:0-7:20"},
 	} {
-		check := checkOf(holding{held: tc.held})
+		check := checkOf(staticAggregator{held: tc.held})
 		p := check.Prove(t.Context())
-		if got := ranges(p.Losses); got != tc.want || p.OK || p.Err.Error() != "the audit log has lost records" {
+		if got := formatLosses(p.Losses); got != tc.want || p.OK || p.Err.Error() != "the audit log has lost records" {
 			t.Errorf("%s: lost ranges = %q, want %q and a lost-records error; error: %v", name, got, tc.want, p.Err)
 		}
 
-		check.Accepted = accept(p)
+		check.Accepted = acceptLosses(p)
 		p = check.Prove(t.Context())
-		if !p.OK || !(audit.Report{Runs: p.Runs}).OK() || ranges(p.Losses) != tc.want || len(p.Acceptances) != 1 {
+		if !p.OK || !(audit.Report{Runs: p.Runs}).OK() || formatLosses(p.Losses) != tc.want || len(p.Acceptances) != 1 {
 			t.Errorf("%s, after acceptance: got error %v, want success with the same losses and one acceptance; proof: %+v",
 				name, p.Err, p)
 		}
 	}
 }
 
-func TestALossHasItsTimeAndItsFormerNodes(t *testing.T) {
+func TestLossReportIncludesTimeSpanAndFormerAggregators(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
-	check := checkOf(holding{held: a})
+	check := checkOf(staticAggregator{held: a})
 	check.Nodes = append(check.Nodes, &iapmeshv1.Node{Id: "old", Name: "agg-0",
 		State: iapmeshv1.NodeState_NODE_STATE_LEFT, Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR},
 		EnrolledAt: timestamppb.New(time.Unix(1, 0)), StateSince: timestamppb.New(time.Unix(40, 0))})
@@ -142,7 +142,7 @@ func TestALossHasItsTimeAndItsFormerNodes(t *testing.T) {
 		t.Errorf("proof of the intact log = %+v, want success, with only node old listed as having no records", p)
 	}
 
-	check.Aggregators[0].Client = holding{held: slices.Concat(a.part(0, 10), a.part(30, 50))}
+	check.Aggregators[0].Client = staticAggregator{held: slices.Concat(a.part(0, 10), a.part(30, 50))}
 	p := check.Prove(t.Context())
 	var got []string
 	for _, l := range p.Losses {
@@ -162,58 +162,58 @@ func TestALossHasItsTimeAndItsFormerNodes(t *testing.T) {
 	}
 }
 
-func TestAnAcceptanceCoversNothingElse(t *testing.T) {
+func TestAcceptedLossDoesNotCoverOtherDamage(t *testing.T) {
 	t.Parallel()
 	a, _, c := threeRuns(t)
-	accepted := accept(checkOf(holding{held: slices.Concat(a, c.part(20, 50))}).Prove(t.Context()))
+	accepted := acceptLosses(checkOf(staticAggregator{held: slices.Concat(a, c.part(20, 50))}).Prove(t.Context()))
 	const lost, changed = "has lost records", "does not match what the nodes wrote"
 
 	for name, tc := range map[string]struct {
-		held       stretch
-		open, says string
+		held          runFrames
+		open, wantErr string
 	}{
 		"more of the run":        {slices.Concat(a, c.part(30, 50)), "7:20-7:30", lost},
 		"the run before the gap": {c.part(20, 50), ":0-5:50", lost},
 		"the end of that run":    {slices.Concat(a.part(0, 40), c.part(20, 50)), "5:40-5:50", lost},
 		"the proof of that end": {slices.Concat(a.withoutAll(audit.CheckpointFrame, 50), c.part(20, 50)),
 			"5:40-5:50", lost},
-		"the edges that prove the rest": {slices.Concat(a, c.part(20, 50).withoutAll(audit.EdgeFrame, 0).changed(33)),
+		"the edges that prove the rest": {slices.Concat(a, c.part(20, 50).withoutAll(audit.EdgeFrame, 0).withChangedRecord(33)),
 			"7:20-7:50?", lost},
-		"records that nobody signed": {slices.Concat(a, c.part(10, 20).changed(15)[:11], c.part(30, 50)),
+		"records that nobody signed": {slices.Concat(a, c.part(10, 20).withChangedRecord(15)[:11], c.part(30, 50)),
 			"7:10-7:20? 7:20-7:30", lost},
-		"a changed record":           {slices.Concat(a, c.part(20, 50).changed(33)), "", changed},
-		"a changed one in its range": {slices.Concat(a, c.part(10, 50).changed(15)), "", changed},
+		"a changed record":           {slices.Concat(a, c.part(20, 50).withChangedRecord(33)), "", changed},
+		"a changed one in its range": {slices.Concat(a, c.part(10, 50).withChangedRecord(15)), "", changed},
 		"a part has come back":       {slices.Concat(a, c.part(10, 50)), "", ""},
 		"retention came up to it":    {slices.Concat(a.deletedBefore(t, 50), c.part(20, 50)), "", ""},
 		"retention went past it":     {slices.Concat(a.deletedBefore(t, 50), c.deletedBefore(t, 30)), "", ""},
 	} {
-		check := checkOf(holding{held: tc.held})
+		check := checkOf(staticAggregator{held: tc.held})
 		check.Accepted = accepted
 		p := check.Prove(t.Context())
-		if got := ranges(p.OpenLosses()); got != tc.open || p.OK != (tc.says == "") ||
-			!strings.Contains(fmt.Sprint(p.Err), tc.says) || (p.LossID != "") != (tc.says == lost) {
+		if got := formatLosses(p.OpenLosses()); got != tc.open || p.OK != (tc.wantErr == "") ||
+			!strings.Contains(fmt.Sprint(p.Err), tc.wantErr) || (p.LossID != "") != (tc.wantErr == lost) {
 			t.Errorf("%s: unaccepted losses = %q, want %q; error = %v, want %q; loss ID = %q, want one only for lost records",
-				name, got, tc.open, p.Err, tc.says, p.LossID)
+				name, got, tc.open, p.Err, tc.wantErr, p.LossID)
 		}
 	}
 }
 
-func TestAnAcceptedLossOfAProofSurvivesRetention(t *testing.T) {
+func TestAcceptedLossOfCheckpointSurvivesRetention(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	a = a.withoutAll(audit.CheckpointFrame, 50)
-	check := checkOf(holding{held: slices.Concat(a.deletedBefore(t, 40)[:2], b)})
-	check.Accepted = accept(checkOf(holding{held: slices.Concat(a, b)}).Prove(t.Context()))
-	if p := check.Prove(t.Context()); !p.OK || ranges(p.Losses) != "5:40-5:50" {
+	check := checkOf(staticAggregator{held: slices.Concat(a.deletedBefore(t, 40)[:2], b)})
+	check.Accepted = acceptLosses(checkOf(staticAggregator{held: slices.Concat(a, b)}).Prove(t.Context()))
+	if p := check.Prove(t.Context()); !p.OK || formatLosses(p.Losses) != "5:40-5:50" {
 		t.Errorf("Prove: error %v, losses %v; want success with the accepted loss 5:40-5:50", p.Err, p.Losses)
 	}
 }
 
-func TestRecordsThatANodeHasYetToWriteCannotBeAccepted(t *testing.T) {
+func TestLossOfRecordsNotYetWrittenCannotBeAccepted(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
-	p := checkOf(holding{held: append(a.part(0, 20), a[len(a)-1])}).Prove(t.Context())
-	if p.OK || ranges(p.Losses) != "5:20-5:50" || len(accept(p)) > 0 {
+	p := checkOf(staticAggregator{held: append(a.part(0, 20), a[len(a)-1])}).Prove(t.Context())
+	if p.OK || formatLosses(p.Losses) != "5:20-5:50" || len(acceptLosses(p)) > 0 {
 		t.Errorf("proof = %+v, want a failure with the loss 5:20-5:50 and nothing to accept", p)
 	}
 }

@@ -19,9 +19,9 @@ import (
 func TestMissingEndIsReportedWithItsTimeSpan(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
-	end := heardEnd(5, 50, 20)
+	end := reportedEnd(5, 50, 20)
 	end.At = timestamppb.New(time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC))
-	check := checkEnding(a.part(0, 20), nodeLeft, end)
+	check := checkWithLogEnd(a.part(0, 20), nodeLeft, end)
 
 	p := check.Prove(t.Context())
 	if p.OK || len(p.MissingEnds) != 1 || !strings.Contains(p.Err.Error(), "only the end") {
@@ -31,7 +31,7 @@ func TestMissingEndIsReportedWithItsTimeSpan(t *testing.T) {
 		t.Errorf("missing end = %+v, want 30 records between the last checkpoint and the node's last report", got)
 	}
 
-	check.Accepted = accept(p)
+	check.Accepted = acceptLosses(p)
 	if p = check.Prove(t.Context()); !p.Complete || len(p.MissingEnds) > 0 {
 		t.Errorf("after acceptance: missing ends = %v, error %v; want a complete proof with none", p.MissingEnds, p.Err)
 	}
@@ -44,7 +44,7 @@ func TestTamperingIsNotReportedAsMissingEnd(t *testing.T) {
 	altered[3].Body = append(bytes.Clone(altered[3].Body), ' ')
 
 	for name, tc := range map[string]struct {
-		seen, held stretch
+		seen, held runFrames
 		run        audit.Run
 	}{
 		"an altered record":              {nil, altered, 5},
@@ -56,10 +56,10 @@ func TestTamperingIsNotReportedAsMissingEnd(t *testing.T) {
 	} {
 		file := filepath.Join(t.TempDir(), "verified.json")
 		if tc.seen != nil {
-			continued(t, checkEnding(tc.seen, nodeActive, fresh(heardEnd(5, 40, 40))), file)
+			proveWithBookmarks(t, checkWithLogEnd(tc.seen, nodeActive, recentlyReported(reportedEnd(5, 40, 40))), file)
 		}
 
-		p := continued(t, checkEnding(tc.held, nodeLeft, heardEnd(tc.run, 50, 20)), file)
+		p := proveWithBookmarks(t, checkWithLogEnd(tc.held, nodeLeft, reportedEnd(tc.run, 50, 20)), file)
 		if p.OK || len(p.MissingEnds) > 0 || strings.Contains(p.Err.Error(), "only the end") {
 			t.Errorf("%s: missing ends = %v, error %v; want a failure that is not reported as a missing end",
 				name, p.MissingEnds, p.Err)
@@ -81,18 +81,18 @@ func TestScrubWarnsOfMissingEndUntilItIsAccepted(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			a, w := newScrubbed(t, "agg", nil), numberedRun(40)
+			a, w := newScrubFixture(t, "agg", nil), numberedRun(40)
 			w.send(t, a.Aggregator, 0, 40)
 			a.unfinished = []*iapmeshv1.Node{{Id: "n1", Name: "px", State: nodeLeft, Reason: tc.reason,
 				Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, Features: []string{feature.AuditLogEnd},
-				AuditLogEnd: heardEnd(w.run, tc.size, tc.stored)}}
-			a.tick(twoLooks)
-			a.warns(tc.want)
+				AuditLogEnd: reportedEnd(w.run, tc.size, tc.stored)}}
+			a.tick(ticksPerTwoLossChecks)
+			a.requireWarning(tc.want)
 
 			a.accepted = []*iapmeshv1.AcceptedLoss{{Id: "a1",
 				Ranges: []*iapmeshv1.LostRange{{Node: "n1", Run: w.run.String(), From: 40, ToRun: audit.EndOfLog}}}}
 			a.tick(1)
-			a.warns("")
+			a.requireWarning("")
 		})
 	}
 }

@@ -13,7 +13,7 @@ import (
 
 // ReadStore works without the aggregator's node. It returns exactly the acknowledged records, and does not
 // modify the store.
-func TestAStoreIsReadWithoutItsAggregator(t *testing.T) {
+func TestReadStoreWorksOfflineWithoutModifyingStore(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
 	agg := serve(t, store)

@@ -15,12 +15,12 @@ import (
 // The binary of release 0.6 wrote, packed and indexed testdata/store-0.6. Ana and Bob each download 200 kB
 // slowly, and Ana is blocked and unblocked. A service calls before and after its key is revoked, a proxy
 // tries to join with a revoked key, and the route wiki is updated.
-func TestStoreOfRelease06GivesTheWholeAnswer(t *testing.T) {
+func TestStoreOfRelease06ReturnsCompleteResults(t *testing.T) {
 	t.Parallel()
 	const serviceKey, proxyKey = "pr5botvtcgttgafx", "v7dd3hlnru5jiein"
 
 	// With these settings, the old index differs from a current one only in its version.
-	a := &archiving{dir: t.TempDir(), settings: func(c *collect.Config) {
+	a := &archiveFixture{dir: t.TempDir(), settings: func(c *collect.Config) {
 		c.SegmentBytes = 300_000
 		c.Writer = func(node string) *audit.Writer {
 			return &audit.Writer{Node: node, Region: "eu", ProvisioningKey: "emm5cdfvb66bmty5", Control: true,

@@ -40,8 +40,8 @@ func TestQueryFilters(t *testing.T) {
 		for _, r := range all {
 			bodies = append(bodies, string(r.AppendJSON(nil)))
 		}
-		h := newHistory(node, bodies...)
-		if _, answers, err := say(a, node, h.framesMessage(), h.note(t, node)); len(answers) != 1 ||
+		h := newHandmadeLog(node, bodies...)
+		if _, answers, err := shipMessages(a, node, h.framesMessage(), h.checkpointMessage(t, node)); len(answers) != 1 ||
 			answers[0].GetAck() == nil {
 			t.Fatalf("shipping the records: replies %v, error %v; want one acknowledgement", answers, err)
 		}
@@ -109,9 +109,9 @@ func TestQueryFilters(t *testing.T) {
 }
 
 // The test backdates files that contain recent records, so the results show which files a search reads.
-func TestASearchDoesNotReadFilesThatAreOlderThanWhatItAsksFor(t *testing.T) {
+func TestSearchSkipsFilesOlderThanRequestedPeriod(t *testing.T) {
 	t.Parallel()
-	dir := filled(t)
+	dir := storeWithTwoRuns(t)
 	a := open(t, dir)
 	defer a.Close()
 

@@ -22,7 +22,7 @@ import (
 const day = 24 * time.Hour
 
 // storeWithTwoRuns creates a store that has two runs of n1, with several segments each.
-func filled(t *testing.T) (store string) {
+func storeWithTwoRuns(t *testing.T) (store string) {
 	t.Helper()
 	store = t.TempDir()
 	agg := serve(t, store)
@@ -45,7 +45,7 @@ func filled(t *testing.T) (store string) {
 
 // agedCopy copies a store and dates its segments one day apart. The returned clock is 100 days after the
 // first segment.
-func aged(t *testing.T, store string) (dir string, files []string, now func() time.Time) {
+func agedCopy(t *testing.T, store string) (dir string, files []string, now func() time.Time) {
 	t.Helper()
 	dir = t.TempDir()
 	if err := os.CopyFS(dir, os.DirFS(store)); err != nil {
@@ -68,7 +68,7 @@ func aged(t *testing.T, store string) (dir string, files []string, now func() ti
 func keepAllBut(files int) time.Duration { return 100*day - time.Duration(files-1)*day }
 
 // recordSegments returns the segments of n1 that contain records, without the deletion markers.
-func data(t *testing.T, dir string) []string {
+func recordSegments(t *testing.T, dir string) []string {
 	t.Helper()
 	return slices.DeleteFunc(segmentsOf(t, dir, "n1"),
 		func(f string) bool { return strings.HasSuffix(f, ".deleted.segment") })
@@ -81,9 +81,9 @@ func deleteOld(t *testing.T, a *collect.Aggregator) {
 	}
 }
 
-func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
+func TestVerificationDistinguishesDeletedFromMissingRecords(t *testing.T) {
 	t.Parallel()
-	store := filled(t)
+	store := storeWithTwoRuns(t)
 	all := segmentsOf(t, store, "n1")
 	firstRun := 0
 	for _, f := range all {
@@ -107,7 +107,7 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			dir, files, now := aged(t, store)
+			dir, files, now := agedCopy(t, store)
 			r := retention{keep: keepAllBut(tc.files), now: now}
 			if tc.bySize {
 				r = retention{now: now}
@@ -120,13 +120,13 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 				}
 			}
 
-			agg := listen(t, openKeeping(t, dir, nil, r))
+			agg := listen(t, openWithRetention(t, dir, nil, r))
 			before := paths(t, agg.Aggregator, collect.Filter{})
 			for range 2 {
 				deleteOld(t, agg.Aggregator)
 			}
 
-			if got := data(t, dir); !slices.Equal(got, files[tc.files:]) {
+			if got := recordSegments(t, dir); !slices.Equal(got, files[tc.files:]) {
 				t.Errorf("remaining segments = %v, want the last %d of %v", got, len(files)-tc.files, files)
 			}
 			after := paths(t, agg.Aggregator, collect.Filter{})
@@ -156,11 +156,11 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 
 			// Without the deletion marker, the same records count as missing.
 			agg.stop()
-			stands, err := filepath.Glob(filepath.Join(dir, "n1", "*", "*.deleted.segment"))
-			if err != nil || len(stands) == 0 {
-				t.Fatalf("deletion markers = %v, error %v; want at least one", stands, err)
+			markers, err := filepath.Glob(filepath.Join(dir, "n1", "*", "*.deleted.segment"))
+			if err != nil || len(markers) == 0 {
+				t.Fatalf("deletion markers = %v, error %v; want at least one", markers, err)
 			}
-			if err := os.Remove(stands[len(stands)-1]); err != nil {
+			if err := os.Remove(markers[len(markers)-1]); err != nil {
 				t.Fatal(err)
 			}
 			if tc.files < len(all) && prove(t, serve(t, dir)).OK() {
@@ -172,16 +172,16 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 
 // The test simulates a process that stopped in the middle of a deletion, after it had removed the first
 // file.
-func TestADeletionGoesOnAfterARestart(t *testing.T) {
+func TestInterruptedDeletionResumesAfterRestart(t *testing.T) {
 	t.Parallel()
-	dir, files, now := aged(t, filled(t))
+	dir, files, now := agedCopy(t, storeWithTwoRuns(t))
 	between, err := os.ReadFile(files[1])
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	r := retention{keep: keepAllBut(2), now: now}
-	a := openKeeping(t, dir, nil, r)
+	a := openWithRetention(t, dir, nil, r)
 	deleteOld(t, a)
 
 	if err := errors.Join(a.Close(), os.WriteFile(files[1], between, 0o600),
@@ -189,9 +189,9 @@ func TestADeletionGoesOnAfterARestart(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	agg := listen(t, openKeeping(t, dir, nil, r))
+	agg := listen(t, openWithRetention(t, dir, nil, r))
 	for _, want := range [][]string{files[1:], files[2:]} {
-		if got := data(t, dir); !slices.Equal(got, want) {
+		if got := recordSegments(t, dir); !slices.Equal(got, want) {
 			t.Errorf("remaining segments = %v, want %v", got, want)
 		}
 		if report := prove(t, agg); !report.OK() {
@@ -201,32 +201,32 @@ func TestADeletionGoesOnAfterARestart(t *testing.T) {
 	}
 }
 
-func TestRecordsThatAnExportHasNotSentAreDeletedForTheSizeOnly(t *testing.T) {
+func TestUnexportedRecordsAreDeletedOnlyBySizeLimit(t *testing.T) {
 	t.Parallel()
-	store := filled(t)
-	dir, files, now := aged(t, store)
-	a := openKeeping(t, dir, nil, retention{keep: keepAllBut(len(files)), now: now})
+	store := storeWithTwoRuns(t)
+	dir, files, now := agedCopy(t, store)
+	a := openWithRetention(t, dir, nil, retention{keep: keepAllBut(len(files)), now: now})
 	r := &receiver{failing: true}
 	export(t, a, r.send)
 	eventually(t, "the exporter has made an attempt", func() bool { return r.attempts() > 0 })
 
 	deleteOld(t, a)
-	if got := data(t, dir); !slices.Equal(got, files) {
+	if got := recordSegments(t, dir); !slices.Equal(got, files) {
 		t.Errorf("segments while the export fails = %v, want all of them kept", got)
 	}
 
 	r.fail(false)
 	eventually(t, "all old files are deleted", func() bool {
 		deleteOld(t, a)
-		return len(data(t, dir)) == 0
+		return len(recordSegments(t, dir)) == 0
 	})
 	if got, want := r.paths("n1"), append(numbers(0, 900), numbers(1000, 1900)...); !slices.Equal(got, want) {
 		t.Errorf("%d records were sent, want %d", len(got), len(want))
 	}
 
-	dir, _, now = aged(t, store)
+	dir, _, now = agedCopy(t, store)
 	registry := prometheus.NewRegistry()
-	a = openKeeping(t, dir, registry, retention{bytes: 1, now: now})
+	a = openWithRetention(t, dir, registry, retention{bytes: 1, now: now})
 	if _, err := a.NewExporter("siem", r.send); err != nil {
 		t.Fatal(err)
 	}
@@ -246,9 +246,9 @@ func TestRecordsThatAnExportHasNotSentAreDeletedForTheSizeOnly(t *testing.T) {
 
 // A node keeps shipping after retention has deleted its records, even if it restarts from a spool that is
 // older than the deletion.
-func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
+func TestNodeKeepsShippingAfterItsRecordsAreDeleted(t *testing.T) {
 	t.Parallel()
-	agg := listen(t, openKeeping(t, t.TempDir(), nil, retention{bytes: 1}))
+	agg := listen(t, openWithRetention(t, t.TempDir(), nil, retention{bytes: 1}))
 	current := func() *server { return agg }
 	spool := t.TempDir()
 	n := start(t, "n1", spool, current)
@@ -268,13 +268,13 @@ func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
 	deleteOld(t, agg.Aggregator)
 	n.append(t, decisions(200, 300)...)
 	eventually(t, "the records after the deletion are acknowledged", func() bool { return n.Depth() == 0 })
-	once(t, agg.Aggregator, numbers(200, 300))
+	checkStoredOnce(t, agg.Aggregator, numbers(200, 300))
 
 	n.stop()
 	n = start(t, "n1", spool, current)
 	n.append(t, decisions(300, 310)...)
 	eventually(t, "the next run is acknowledged", func() bool { return n.Depth() == 0 })
-	once(t, agg.Aggregator, numbers(200, 310))
+	checkStoredOnce(t, agg.Aggregator, numbers(200, 310))
 	if r := prove(t, agg); !r.OK() {
 		t.Errorf("verification failed with the findings %v", r.Findings())
 	}
@@ -288,12 +288,12 @@ func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
 // A segment is closed after a day, so that its records can expire without waiting for later ones. If
 // retention deletes a segment that has no records, the segment is created again, and the exporter must read
 // it.
-func TestExportReadsAFileThatWasBegunAnew(t *testing.T) {
+func TestExportReadsRecreatedSegment(t *testing.T) {
 	t.Parallel()
 	var ahead atomic.Int64
 	dir := t.TempDir()
 	now := func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
-	agg := listen(t, openKeeping(t, dir, nil, retention{keep: 1000 * day, bytes: 1, now: now}))
+	agg := listen(t, openWithRetention(t, dir, nil, retention{keep: 1000 * day, bytes: 1, now: now}))
 	current := func() *server { return agg }
 	// With this clock, the idle node signs a new checkpoint at once instead of after a minute.
 	n1 := startWithClock(t, "n1", t.TempDir(), shippingTo("n1", current), now)
@@ -317,10 +317,10 @@ func TestExportReadsAFileThatWasBegunAnew(t *testing.T) {
 	}
 }
 
-func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
+func TestRetentionWaitsUntilClockJumpIsConfirmed(t *testing.T) {
 	t.Parallel()
 	dir, wall := t.TempDir(), clocktest.New()
-	agg := listen(t, openKeeping(t, dir, nil, retention{keep: 30 * day, now: wall.Now}))
+	agg := listen(t, openWithRetention(t, dir, nil, retention{keep: 30 * day, now: wall.Now}))
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	store := func(from int) {
 		n.append(t, decisions(from, from+3)...)
@@ -333,7 +333,7 @@ func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
 	for _, jump := range []time.Duration{400 * day, -400 * day} {
 		wall.Jump(jump)
 		deleteOld(t, agg.Aggregator)
-		if len(data(t, dir)) == 0 {
+		if len(recordSegments(t, dir)) == 0 {
 			t.Fatalf("all records were deleted after a clock jump of %s, want them kept", jump)
 		}
 	}

@@ -19,13 +19,13 @@ import (
 // cache.
 func BenchmarkScrub(b *testing.B) {
 	const records = 40_000
-	c := seeded(1)
+	c := newGenerator(1)
 	w := &writtenRun{node: "n1", run: audit.Run(c.begin.UnixMilli() << 16)}
 	for n := range records {
 		w.bodies = append(w.bodies, new(c.record("n1", n/100)).AppendJSON(nil))
 	}
 
-	a := newArchiving(b, func(c *collect.Config) { c.SegmentBytes = 0 })
+	a := newArchiveFixture(b, func(c *collect.Config) { c.SegmentBytes = 0 })
 	w.send(b, a.Aggregator, 0, records)
 	var size int64
 	for _, path := range a.files(b, ".segment") {
@@ -49,7 +49,7 @@ func BenchmarkScrub(b *testing.B) {
 	scrubber := a.NewCopier(collect.CopierConfig{}).NewScrubber(collect.ScrubConfig{})
 	measure("index", func() (int64, error) { return scrubber.CheckIndexFiles(b.Context()) })
 
-	a = newArchiving(b, func(c *collect.Config) { c.SegmentBytes = 1 }) // a pack for each checkpoint
+	a = newArchiveFixture(b, func(c *collect.Config) { c.SegmentBytes = 1 }) // a pack for each checkpoint
 	w.send(b, a.Aggregator, 0, 740)
 	a.archive(b, 2*time.Hour)
 	size = 0
@@ -58,7 +58,7 @@ func BenchmarkScrub(b *testing.B) {
 	}
 	measure("small packs", segments)
 
-	a = newArchiving(b, nil)
+	a = newArchiveFixture(b, nil)
 	quiet := w.checkpointAfterEach(5000)
 	dir := filepath.Join(a.dir, "n1", w.run.String())
 	if err := errors.Join(os.MkdirAll(dir, 0o700),
@@ -73,7 +73,7 @@ func BenchmarkScrub(b *testing.B) {
 // checkpoint.
 func (w *writtenRun) checkpointAfterEach(records int) []byte {
 	tree := audit.NewTree()
-	frames := stretch{audit.EdgeOf(w.run, tree)}
+	frames := runFrames{audit.EdgeOf(w.run, tree)}
 	for seq, body := range w.bodies[:records] {
 		tree.Append(audit.LeafHash(body))
 		note := must.Get(audit.Checkpoint{Mesh: "m", Node: w.node, Run: w.run, Size: tree.Size(), Root: tree.Root(),

@@ -20,38 +20,38 @@ import (
 )
 
 // scrubFixture is an aggregator whose copier and scrubber run only when the test calls them.
-type scrubbed struct {
-	*archiving
+type scrubFixture struct {
+	*archiveFixture
 	t        *testing.T
 	name     string
 	copier   *collect.Copier
 	scrubber *collect.Scrubber
 	registry *prometheus.Registry
 
-	peer         *scrubbed // nil if there is no other aggregator
+	peer         *scrubFixture // nil if there is no other aggregator
 	down         bool
-	lie          func(n int) []byte // if set, the messages that it sends to peers instead of copies
+	fakeReply    func(n int) []byte // if set, the messages that it sends to peers instead of copies
 	accepted     []*iapmeshv1.AcceptedLoss
 	unfinished   []*iapmeshv1.Node
 	acknowledged []audit.ID
 	end          *iapmeshv1.AuditLogEnd // the end of the log as the node has reported it
 }
 
-func newScrubbed(t *testing.T, name string, change func(*collect.Config)) *scrubbed {
+func newScrubFixture(t *testing.T, name string, change func(*collect.Config)) *scrubFixture {
 	t.Helper()
-	s := &scrubbed{t: t, name: name}
-	s.archiving = newArchiving(t, func(c *collect.Config) {
+	s := &scrubFixture{t: t, name: name}
+	s.archiveFixture = newArchiveFixture(t, func(c *collect.Config) {
 		s.registry = prometheus.NewRegistry()
 		c.Node, c.Signer, c.Registerer = name, audit.SignWith(key(name)), s.registry
 		if change != nil {
 			change(c)
 		}
 	})
-	s.equip()
+	s.createCopierAndScrubber()
 	return s
 }
 
-func (s *scrubbed) equip() {
+func (s *scrubFixture) createCopierAndScrubber() {
 	s.copier = s.NewCopier(collect.CopierConfig{AggregatorKey: public,
 		Admit: func(context.Context) error { return nil },
 		Peers: func() []string {
@@ -64,7 +64,7 @@ func (s *scrubbed) equip() {
 			if s.peer.down {
 				return nil, nil, fault.New(fault.Unavailable, "it is down")
 			}
-			return &link{peer: &copying{copier: s.peer.copier}, instead: s.peer.lie}, func() {}, nil
+			return &peerLink{peer: &copyingAggregator{copier: s.peer.copier}, fakeReply: s.peer.fakeReply}, func() {}, nil
 		}})
 
 	s.scrubber = s.copier.NewScrubber(collect.ScrubConfig{Whole: func() bool { return true },
@@ -74,19 +74,19 @@ func (s *scrubbed) equip() {
 }
 
 // restart stops the aggregator cleanly, calls meanwhile if it is not nil, and starts the aggregator again.
-func (s *scrubbed) restart(meanwhile func()) {
+func (s *scrubFixture) restart(meanwhile func()) {
 	s.t.Helper()
 	ended, end := context.WithCancel(s.t.Context())
 	end()
-	s.ok(errors.Join(s.scrubber.Run(ended), s.Close()))
+	s.requireNoError(errors.Join(s.scrubber.Run(ended), s.Close()))
 	if meanwhile != nil {
 		meanwhile()
 	}
 	s.reopen(s.t)
-	s.equip()
+	s.createCopierAndScrubber()
 }
 
-func (s *scrubbed) ok(err error) {
+func (s *scrubFixture) requireNoError(err error) {
 	s.t.Helper()
 	if err != nil {
 		s.t.Fatal(err)
@@ -99,13 +99,13 @@ const scrubRecords = 230
 
 // singleAggregator returns an aggregator that received all records directly from the node. If packs is
 // true, its closed segments are converted to packs.
-func alone(t *testing.T, packs bool) *scrubbed {
+func singleAggregator(t *testing.T, packs bool) *scrubFixture {
 	t.Helper()
-	a := newScrubbed(t, "agg", nil)
+	a := newScrubFixture(t, "agg", nil)
 	a.archive(t, 0)
 	w := numberedRun(scrubRecords)
 	w.send(t, a.Aggregator, 0, scrubRecords)
-	a.end = heardEnd(w.run, scrubRecords, scrubRecords)
+	a.end = reportedEnd(w.run, scrubRecords, scrubRecords)
 	if packs {
 		a.archive(t, 0)
 	}
@@ -113,33 +113,33 @@ func alone(t *testing.T, packs bool) *scrubbed {
 }
 
 // aggregatorPair returns an aggregator from singleAggregator, and a second one that has copied its records.
-func pair(t *testing.T, packs bool) (a, b *scrubbed) {
+func aggregatorPair(t *testing.T, packs bool) (a, b *scrubFixture) {
 	t.Helper()
-	a, b = alone(t, packs), newScrubbed(t, "agg-b", nil)
+	a, b = singleAggregator(t, packs), newScrubFixture(t, "agg-b", nil)
 	a.peer, b.peer = b, a
 	b.archive(t, 0)
 	b.copier.Compare(t.Context())
 	return a, b
 }
 
-func (s *scrubbed) tick(n int) {
+func (s *scrubFixture) tick(n int) {
 	s.t.Helper()
 	for range n {
-		s.ok(s.scrubber.Tick(s.t.Context()))
+		s.requireNoError(s.scrubber.Tick(s.t.Context()))
 	}
 }
 
 // Numbers of scrubber ticks that are enough, in these small stores, for a full pass, a repair retry, two
 // checks for lost records, and the pause between passes.
 const (
-	aPass    = 3
-	aRetry   = 6
-	twoLooks = 11
-	aRest    = 31
+	ticksPerPass          = 3
+	ticksPerRetry         = 6
+	ticksPerTwoLossChecks = 11
+	ticksBetweenPasses    = 31
 )
 
 // mend runs the repair that a reader has requested. It fails the test if no reader has woken the scrubber.
-func (s *scrubbed) mend() {
+func (s *scrubFixture) mend() {
 	s.t.Helper()
 	if woken, err := s.scrubber.Mend(s.t.Context()); !woken || err != nil {
 		s.t.Fatalf("Mend = %v, %v; want true (woken by a reader) and no error", woken, err)
@@ -148,17 +148,19 @@ func (s *scrubbed) mend() {
 
 // requireWarning fails the test unless the scrubber's warning contains text. If text is empty, it expects
 // no warning.
-func (s *scrubbed) warns(text string) {
+func (s *scrubFixture) requireWarning(text string) {
 	s.t.Helper()
 	if got := s.scrubber.Trouble(); (got == nil) != (text == "") || got != nil && !strings.Contains(got.Text, text) {
 		s.t.Fatalf("scrubber warning = %+v, want %q", got, text)
 	}
 }
 
-func (s *scrubbed) metric(name string) float64 { return (&copying{registry: s.registry}).metric(name) }
+func (s *scrubFixture) metric(name string) float64 {
+	return (&copyingAggregator{registry: s.registry}).metric(name)
+}
 
 // verify does the same as `audit verify --full`, with this aggregator and the given others.
-func (s *scrubbed) verify(others ...*scrubbed) *collect.Proof {
+func (s *scrubFixture) verify(others ...*scrubFixture) *collect.Proof {
 	check := &collect.Check{Full: true, Accepted: s.accepted, Nodes: []*iapmeshv1.Node{{Id: "n1", Name: "n1",
 		AuditLogEnd: s.end, PublicKey: must.Get(public("n1")), Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}}
 	indexes := map[string]iapmeshv1.AuditIndexServiceClient{}
@@ -174,7 +176,7 @@ func (s *scrubbed) verify(others ...*scrubbed) *collect.Proof {
 }
 
 // acceptLoss does the same as `audit accept-loss`.
-func (s *scrubbed) acceptLoss(others ...*scrubbed) {
+func (s *scrubFixture) acceptLoss(others ...*scrubFixture) {
 	s.t.Helper()
 	p := s.verify(others...)
 	if p.LossID == "" {
@@ -187,27 +189,27 @@ func (s *scrubbed) acceptLoss(others ...*scrubbed) {
 
 // checkIntact fails the test unless this aggregator alone finds and proves each record exactly once, has no
 // damaged segment, and reports no warning.
-func (s *scrubbed) isWhole() {
+func (s *scrubFixture) checkIntact() {
 	s.t.Helper()
-	s.warns("")
+	s.requireWarning("")
 	if got := paths(s.t, s.Aggregator, collect.Filter{Route: "billing"}); !slices.Equal(got, numbers(0, scrubRecords)) {
 		s.t.Errorf("search found the paths %v, want each record once and in order", got)
 	}
 	if report := prove(s.t, listen(s.t, s.Aggregator)); !report.OK() || report.Runs[0].Proved != scrubRecords {
 		s.t.Errorf("verification = %+v, want an OK report with all records proved", report)
 	}
-	s.ok(s.CheckSegments(s.t.Context()))
+	s.requireNoError(s.CheckSegments(s.t.Context()))
 }
 
 // exportAll runs a new exporter once, and returns the exported paths and the error that stopped it.
-func (s *scrubbed) exports() ([]string, error) {
+func (s *scrubFixture) exportAll() ([]string, error) {
 	r := &receiver{}
 	err := must.Get(s.NewExporter(time.Now().Format("150405.000000000"), r.send)).Pass(s.t.Context())
 	return r.paths("n1"), err
 }
 
 // segmentOf returns the path of the segment that contains the record, which must not be in a pack.
-func (s *scrubbed) segmentOf(record string) string {
+func (s *scrubFixture) segmentOf(record string) string {
 	s.t.Helper()
 	for _, path := range s.files(s.t, ".segment") {
 		if bytes.Contains(must.Get(os.ReadFile(path)), pathField(record)) {
@@ -221,10 +223,10 @@ func (s *scrubbed) segmentOf(record string) string {
 func pathField(record string) []byte { return []byte(`"path":"` + record + `"`) }
 
 // flipBitInRecord flips a bit in a record that is not in a pack, and returns the path of its segment.
-func (s *scrubbed) flip(record string) string {
+func (s *scrubFixture) flipBitInRecord(record string) string {
 	s.t.Helper()
 	path := s.segmentOf(record)
-	s.ok(flipAt(path, bytes.Index(must.Get(os.ReadFile(path)), pathField(record))))
+	s.requireNoError(flipAt(path, bytes.Index(must.Get(os.ReadFile(path)), pathField(record))))
 	return path
 }
 

@@ -22,13 +22,13 @@ import (
 
 // referenceLog holds each node's records as a search should return them. It is the model that searches are
 // compared with.
-type plainLog map[string][]collect.Entry
+type referenceLog map[string][]collect.Entry
 
 // newReferenceLog decodes every record. A record dated next year takes the time at which it was stored.
 // Only the aggregator knows that time, so the function checks that it is recent.
-func readPlainly(t *testing.T, a *archiving, runs []*writtenRun) plainLog {
+func newReferenceLog(t *testing.T, a *archiveFixture, runs []*writtenRun) referenceLog {
 	t.Helper()
-	stored, log := map[audit.ID]time.Time{}, plainLog{}
+	stored, log := map[audit.ID]time.Time{}, referenceLog{}
 	for _, e := range entries(t, a.Aggregator, collect.Filter{}) {
 		stored[e.ID] = e.Record.Time
 	}
@@ -65,7 +65,7 @@ func entries(t *testing.T, a *collect.Aggregator, f collect.Filter) (all []colle
 
 // scan applies the filter to every record, and merges the nodes' results by time. It starts from the end if
 // the filter asks for the newest records.
-func (log plainLog) scan(f collect.Filter) (out []collect.Entry) {
+func (log referenceLog) scan(f collect.Filter) (out []collect.Entry) {
 	var lists [][]*collect.Entry
 	matches, direction, selects := 0, 1, collect.Selects(f)
 	if f.Newest && f.Limit > 0 {
@@ -105,7 +105,7 @@ func sameEntry(x, y collect.Entry) bool {
 	return x.ID == y.ID && x.Matches == y.Matches && string(x.Record.AppendJSON(nil)) == string(y.Record.AppendJSON(nil))
 }
 
-func brief(all []collect.Entry) (out []string) {
+func summarizeEntries(all []collect.Entry) (out []string) {
 	for _, e := range all[:min(len(all), 10)] {
 		out = append(out, fmt.Sprint(e.ID, " of ", e.Matches))
 	}
@@ -114,7 +114,7 @@ func brief(all []collect.Entry) (out []string) {
 
 // compareSummary compares Summarize with the reference log. Summarize does not count copies, so the records
 // of n3 are excluded.
-func (log plainLog) compareSummary(t *testing.T, a *archiving, key string, f collect.Filter) {
+func (log referenceLog) compareSummary(t *testing.T, a *archiveFixture, key string, f collect.Filter) {
 	t.Helper()
 	req := &iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{key}, From: timestamppb.New(f.From),
 		To: timestamppb.New(f.To)}
@@ -152,7 +152,7 @@ func (log plainLog) compareSummary(t *testing.T, a *archiving, key string, f col
 	}
 }
 
-func (log plainLog) compareLastOpened(t *testing.T, a *archiving, subject, route string) {
+func (log referenceLog) compareLastOpened(t *testing.T, a *archiveFixture, subject, route string) {
 	t.Helper()
 	want, got := map[[2]string]int64{}, map[[2]string]int64{}
 	for _, e := range log.scan(collect.Filter{Kind: audit.KindDecision, Decision: audit.Allow, Route: route}) {
@@ -172,7 +172,7 @@ func (log plainLog) compareLastOpened(t *testing.T, a *archiving, subject, route
 	}
 }
 
-func (log plainLog) compareRefusals(t *testing.T, a *archiving, from time.Time) {
+func (log referenceLog) compareRefusals(t *testing.T, a *archiveFixture, from time.Time) {
 	t.Helper()
 	want, got := map[string]uint64{}, map[string]uint64{}
 	for _, e := range log.scan(collect.Filter{Kind: audit.KindDecision, Decision: audit.Deny, From: from}) {
@@ -189,12 +189,12 @@ func (log plainLog) compareRefusals(t *testing.T, a *archiving, from time.Time) 
 	}
 }
 
-func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
+func TestSearchResultsMatchReferenceScan(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
 	const records = 1500
-	c, a := seeded(1), newArchiving(t, nil)
+	c, a := newGenerator(1), newArchiveFixture(t, nil)
 	runs := c.runs(records)
 	for _, w := range runs[:3] {
 		w.send(t, a.Aggregator, 0, len(w.bodies))
@@ -203,7 +203,7 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 	// The store has only copies of the records of n3, in overlapping lanes.
 	n3 := runs[3]
 	for lane, span := range map[string][2]int{"copy-1": {0, 300}, "copy-2": {250, len(n3.bodies)}, "copy-3": {40, 90}} {
-		other, dir := newArchiving(t, nil), filepath.Join("n3", n3.run.String())
+		other, dir := newArchiveFixture(t, nil), filepath.Join("n3", n3.run.String())
 		n3.send(t, other.Aggregator, span[0], span[1])
 		if err := os.CopyFS(filepath.Join(a.dir, dir, lane), os.DirFS(filepath.Join(other.dir, dir))); err != nil {
 			t.Fatal(err)
@@ -211,13 +211,13 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 	}
 
 	compare := func(stage string, filters int) {
-		log, found := readPlainly(t, a, runs), 0
+		log, found := newReferenceLog(t, a, runs), 0
 		for range filters {
 			f := c.filter(records)
 			got, want := entries(t, a.Aggregator, f), log.scan(f)
 			if found += min(len(want), 1); !slices.EqualFunc(got, want, sameEntry) {
 				t.Fatalf("%s: filter %+v found %d records, want %d:\ngot  %v\nwant %v",
-					stage, f, len(got), len(want), brief(got), brief(want))
+					stage, f, len(got), len(want), summarizeEntries(got), summarizeEntries(want))
 			}
 		}
 		if found < filters/4 {

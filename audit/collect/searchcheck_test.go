@@ -22,9 +22,9 @@ import (
 )
 
 // indexedAggregator returns an aggregator that has 100 records of n1 in one indexed pack.
-func indexed(t *testing.T, settings func(*collect.Config)) *archiving {
+func indexedAggregator(t *testing.T, settings func(*collect.Config)) *archiveFixture {
 	t.Helper()
-	a, now := newArchiving(t, settings), time.Now()
+	a, now := newArchiveFixture(t, settings), time.Now()
 	w := &writtenRun{node: "n1", run: audit.Run(now.UnixMilli() << 16)}
 	for i, r := range decisions(0, 100) {
 		r.Time, r.SourceIP = now.Add(time.Duration(i)), "10.0.0.1"
@@ -36,7 +36,7 @@ func indexed(t *testing.T, settings func(*collect.Config)) *archiving {
 	return a
 }
 
-func fullCheck(t *testing.T, a *archiving) *collect.Check {
+func fullCheck(t *testing.T, a *archiveFixture) *collect.Check {
 	t.Helper()
 	conn := listen(t, a.Aggregator).dial(t)
 	check := checkOf(iapmeshv1.NewAuditServiceClient(conn))
@@ -46,9 +46,9 @@ func fullCheck(t *testing.T, a *archiving) *collect.Check {
 	return check
 }
 
-func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
+func TestFullCheckDetectsEmptyIndex(t *testing.T) {
 	t.Parallel()
-	a := indexed(t, nil)
+	a := indexedAggregator(t, nil)
 
 	// Replace the index with one that has no terms but valid checksums.
 	path := a.files(t, ".index")[0]
@@ -90,19 +90,19 @@ func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
 }
 
 // unreachableAggregator is an aggregator client whose Fetch fails with Unavailable.
-type down struct{ iapmeshv1.AuditServiceClient }
+type unreachableAggregator struct{ iapmeshv1.AuditServiceClient }
 
-func (down) Fetch(
+func (unreachableAggregator) Fetch(
 	context.Context, *iapmeshv1.FetchRequest, ...grpc.CallOption,
 ) (iapmeshv1.AuditService_FetchClient, error) {
 	return nil, status.Error(codes.Unavailable, "connection refused")
 }
 
-func TestTheFullCheckFailsWhileAnAggregatorIsDown(t *testing.T) {
+func TestFullCheckFailsWhileAggregatorIsDown(t *testing.T) {
 	t.Parallel()
-	check := fullCheck(t, indexed(t, nil))
+	check := fullCheck(t, indexedAggregator(t, nil))
 	check.Only = "n1"
-	check.Aggregators = append(check.Aggregators, collect.Source{Client: down{},
+	check.Aggregators = append(check.Aggregators, collect.Source{Client: unreachableAggregator{},
 		Node: &iapmeshv1.Node{Id: "agg-2", Name: "agg-2", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
 
 	if p := check.Prove(t.Context()); p.OK || !strings.Contains(p.Err.Error(), "agg-2 did not respond") ||
@@ -116,33 +116,33 @@ func TestTheFullCheckFailsWhileAnAggregatorIsDown(t *testing.T) {
 }
 
 // hookedQueryClient is a client for an aggregator of release 0.2. It runs a hook before each search.
-type searching struct {
+type hookedQueryClient struct {
 	iapmeshv1.AuditServiceClient
 	before func(*iapmeshv1.QueryRequest)
 }
 
-func (s searching) Query(
+func (s hookedQueryClient) Query(
 	ctx context.Context, req *iapmeshv1.QueryRequest, _ ...grpc.CallOption,
 ) (iapmeshv1.AuditService_QueryClient, error) {
 	s.before(req)
 	return s.AuditServiceClient.Query(ctx, req)
 }
 
-func (searching) CheckIndex(
+func (hookedQueryClient) CheckIndex(
 	context.Context, *iapmeshv1.CheckIndexRequest, ...grpc.CallOption,
 ) (iapmeshv1.AuditIndexService_CheckIndexClient, error) {
 	return nil, status.Error(codes.Unimplemented, "unknown service")
 }
 
-func TestTheFullCheckDoesNotRelyOnTheAggregatorsWord(t *testing.T) {
+func TestFullCheckVerifiesSearchResultsIndependently(t *testing.T) {
 	t.Parallel()
-	a := indexed(t, func(c *collect.Config) { c.Keep = 24 * time.Hour })
+	a := indexedAggregator(t, func(c *collect.Config) { c.Keep = 24 * time.Hour })
 	check := fullCheck(t, a)
-	client := searching{AuditServiceClient: check.Aggregators[0].Client}
+	client := hookedQueryClient{AuditServiceClient: check.Aggregators[0].Client}
 
 	for _, tc := range []struct {
-		name, says string
-		before     func(*iapmeshv1.QueryRequest)
+		name, wantErr string
+		before        func(*iapmeshv1.QueryRequest)
 	}{
 		{"it shows nothing", "do not show records that it stores", func(q *iapmeshv1.QueryRequest) { q.Node = "n9" }},
 		{"retention deletes them meanwhile", "<nil>", func(*iapmeshv1.QueryRequest) {
@@ -156,9 +156,9 @@ func TestTheFullCheckDoesNotRelyOnTheAggregatorsWord(t *testing.T) {
 		check.Index = func(*iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient { return client }
 
 		p := check.Prove(t.Context())
-		if !strings.Contains(fmt.Sprint(p.Err), tc.says) ||
+		if !strings.Contains(fmt.Sprint(p.Err), tc.wantErr) ||
 			!slices.ContainsFunc(p.Searches, func(s collect.SearchCheck) bool { return s.Searched == 50 }) {
-			t.Errorf("%s: got error %v and searches %+v, want %q and 50 records searched", tc.name, p.Err, p.Searches, tc.says)
+			t.Errorf("%s: got error %v and searches %+v, want %q and 50 records searched", tc.name, p.Err, p.Searches, tc.wantErr)
 		}
 	}
 }

@@ -11,7 +11,7 @@ import (
 
 func TestQueryByDeviceRegionAndResult(t *testing.T) {
 	t.Parallel()
-	a := newArchiving(t, func(c *collect.Config) {
+	a := newArchiveFixture(t, func(c *collect.Config) {
 		c.Writer = func(node string) *audit.Writer {
 			return &audit.Writer{Node: node, Region: "eu", Control: true, Proxy: true}
 		}

@@ -21,7 +21,7 @@ import (
 
 // archiveFixture is an aggregator with small segments. Tests can change its clock and its knowledge of the
 // nodes' roles.
-type archiving struct {
+type archiveFixture struct {
 	*collect.Aggregator
 	dir      string
 	convert  atomic.Bool
@@ -30,15 +30,15 @@ type archiving struct {
 	settings func(*collect.Config)
 }
 
-func newArchiving(t testing.TB, settings func(*collect.Config)) *archiving {
+func newArchiveFixture(t testing.TB, settings func(*collect.Config)) *archiveFixture {
 	t.Helper()
-	a := &archiving{dir: t.TempDir(), settings: settings}
+	a := &archiveFixture{dir: t.TempDir(), settings: settings}
 	a.reopen(t)
 	t.Cleanup(func() { a.Close() })
 	return a
 }
 
-func (a *archiving) reopen(t testing.TB) {
+func (a *archiveFixture) reopen(t testing.TB) {
 	t.Helper()
 	if a.Aggregator != nil {
 		a.Close()
@@ -60,13 +60,13 @@ func (a *archiving) reopen(t testing.TB) {
 	}
 }
 
-func (a *archiving) writer(node string) *audit.Writer {
+func (a *archiveFixture) writer(node string) *audit.Writer {
 	return &audit.Writer{Node: node, Region: "region-" + node, ProvisioningKey: "key-" + node,
 		Proxy: node != "n2" || !a.noProxy.Load()}
 }
 
 // archive enables conversion, advances the clock, and converts all segments that are then due.
-func (a *archiving) archive(t testing.TB, after time.Duration) {
+func (a *archiveFixture) archive(t testing.TB, after time.Duration) {
 	t.Helper()
 	a.convert.Store(true)
 	a.ahead.Add(int64(after))
@@ -76,7 +76,7 @@ func (a *archiving) archive(t testing.TB, after time.Duration) {
 }
 
 // files returns the paths in the store that end with suffix.
-func (a *archiving) files(t testing.TB, suffix string) (all []string) {
+func (a *archiveFixture) files(t testing.TB, suffix string) (all []string) {
 	t.Helper()
 	if err := filepath.WalkDir(a.dir, func(path string, _ os.DirEntry, err error) error {
 		if strings.HasSuffix(path, suffix) {
@@ -123,21 +123,21 @@ func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 		frames = nil
 	}
 
-	if _, acks, err := say(a, w.node, in...); len(acks) != len(in)/2 {
+	if _, acks, err := shipMessages(a, w.node, in...); len(acks) != len(in)/2 {
 		t.Fatalf("acknowledged checkpoints = %d, want %d; error: %v", len(acks), len(in)/2, err)
 	}
 }
 
 // generator makes random records and filters. It draws from few values, so that the filters often match.
-type chance struct {
+type generator struct {
 	*rand.Rand
 	begin time.Time
 }
 
-func pick[T any](c chance, among ...T) T { return among[c.IntN(len(among))] }
+func pick[T any](c generator, among ...T) T { return among[c.IntN(len(among))] }
 
 // sometimes returns one of the values with probability 1/n, and the zero value otherwise.
-func sometimes[T any](c chance, n int, among ...T) (v T) {
+func sometimes[T any](c generator, n int, among ...T) (v T) {
 	if c.IntN(n) == 0 {
 		return pick(c, among...)
 	}
@@ -146,31 +146,33 @@ func sometimes[T any](c chance, n int, among ...T) (v T) {
 
 var veryLong = strings.Repeat("x", 1100)
 
-func (c chance) subject() string {
+func (c generator) subject() string {
 	if c.IntN(60) == 0 {
 		return pick(c, veryLong, "okta/\x00\"", "ana@example.com")
 	}
 	return pick(c, "okta/1", "okta/12", "okta/2", "saml/ü", "")
 }
 
-func (c chance) email() string {
+func (c generator) email() string {
 	return pick(c, "ana@example.com", "Ana@Example.com", "\u212aim@example.com", "kim@example.com", "JÜ@b.de", "")
 }
 
-func (c chance) route() string {
+func (c generator) route() string {
 	return pick(c, "billing", "bill", "wiki", "", fmt.Sprint("r", c.IntN(30)))
 }
 
-func (c chance) id() string {
+func (c generator) id() string {
 	return pick(c, fmt.Sprintf("%08x", c.IntN(20)), "abc") + pick(c, "", "-1", "-12")
 }
 
-func (c chance) key() string { return pick(c, "key-n1", "key-n2", "key-n3", "old") }
+func (c generator) key() string { return pick(c, "key-n1", "key-n2", "key-n3", "old") }
 
-func (c chance) time(n int) time.Time { return c.begin.Add(time.Duration(n) * 300 * time.Millisecond) }
+func (c generator) time(n int) time.Time {
+	return c.begin.Add(time.Duration(n) * 300 * time.Millisecond)
+}
 
 // record returns a random record for the node, timed as the nth record across all nodes.
-func (c chance) record(node string, n int) audit.Record {
+func (c generator) record(node string, n int) audit.Record {
 	r := audit.Record{Time: c.time(n).Add(time.Duration(c.IntN(2000))), RequestID: c.id(), Route: c.route(),
 		Kind: pick(c, audit.KindDecision, audit.KindDecision, audit.KindDecision, audit.KindSignIn,
 			audit.KindOutcome, audit.KindAdmin),
@@ -191,7 +193,7 @@ func (c chance) record(node string, n int) audit.Record {
 	return r
 }
 
-func (c chance) filter(records int) collect.Filter {
+func (c generator) filter(records int) collect.Filter {
 	f := collect.Filter{
 		User: sometimes(c, 5, c.subject(), c.email(), "jü@B.DE"), Route: sometimes(c, 6, c.route()),
 		Decision: sometimes(c, 6, audit.Allow, audit.Deny), Node: sometimes(c, 8, "n1", "n2", "n9"),
@@ -214,7 +216,7 @@ func (c chance) filter(records int) collect.Filter {
 }
 
 // runs generates the logs of three nodes. Node n1 has two runs.
-func (c chance) runs(records int) []*writtenRun {
+func (c generator) runs(records int) []*writtenRun {
 	first := audit.Run(c.begin.UnixMilli() << 16)
 	runs := []*writtenRun{{node: "n1", run: first}, {node: "n1", run: first + 1}, {node: "n2", run: first},
 		{node: "n3", run: first}}
@@ -230,6 +232,6 @@ func (c chance) runs(records int) []*writtenRun {
 	return runs
 }
 
-func seeded(seed uint64) chance {
-	return chance{rand.New(rand.NewPCG(seed, 28)), time.Now().Add(-10 * time.Minute).Truncate(time.Second).UTC()}
+func newGenerator(seed uint64) generator {
+	return generator{rand.New(rand.NewPCG(seed, 28)), time.Now().Add(-10 * time.Minute).Truncate(time.Second).UTC()}
 }

@@ -26,9 +26,9 @@ func (s *countingStream) Send(r *iapmeshv1.QueryResponse) error {
 	return nil
 }
 
-func TestQueriesOmitRecordsOfSearches(t *testing.T) {
+func TestQueriesOmitSearchRecordsByDefault(t *testing.T) {
 	t.Parallel()
-	a := newArchiving(t, func(c *collect.Config) {
+	a := newArchiveFixture(t, func(c *collect.Config) {
 		c.Writer = func(node string) *audit.Writer { return &audit.Writer{Node: node, Control: true} }
 	})
 	written, now := &writtenRun{node: "n1", run: run}, time.Now()

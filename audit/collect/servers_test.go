@@ -9,9 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 )
 
-func TestSearchFindsAFleetServer(t *testing.T) {
+func TestSearchFindsFleetServerByName(t *testing.T) {
 	t.Parallel()
-	a, written := newArchiving(t, nil), &writtenRun{node: "n1", run: run}
+	a, written := newArchiveFixture(t, nil), &writtenRun{node: "n1", run: run}
 	add := func(kind audit.Kind, server, event string) {
 		r := audit.Record{Kind: kind, Time: time.Now(), Route: "prod", Host: server + ".ssh.example.com:22",
 			Detail: map[string]string{"server": server, "account": "deploy", "event": event}}

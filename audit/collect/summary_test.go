@@ -18,7 +18,7 @@ import (
 
 // aggregatorWithRecords returns an aggregator that stores the given records as the log of n1, under one
 // checkpoint.
-func storeOf(t *testing.T, records ...audit.Record) *collect.Aggregator {
+func aggregatorWithRecords(t *testing.T, records ...audit.Record) *collect.Aggregator {
 	t.Helper()
 	a, err := collect.Open(collect.Config{
 		Dir: t.TempDir(), Mesh: "m", Node: "agg", Signer: audit.SignWith(key("agg")), NodeKey: public,
@@ -33,14 +33,14 @@ func storeOf(t *testing.T, records ...audit.Record) *collect.Aggregator {
 	for _, r := range records {
 		bodies = append(bodies, string(r.AppendJSON(nil)))
 	}
-	h := newHistory("n1", bodies...)
-	if _, answers, err := say(a, "n1", h.framesMessage(), h.note(t, "n1")); len(answers) != 1 {
+	h := newHandmadeLog("n1", bodies...)
+	if _, answers, err := shipMessages(a, "n1", h.framesMessage(), h.checkpointMessage(t, "n1")); len(answers) != 1 {
 		t.Fatalf("shipping the records: replies %v, error %v; want one reply", answers, err)
 	}
 	return a
 }
 
-func TestASummaryCountsWhatWasDoneUnderAKey(t *testing.T) {
+func TestSummarizeCountsActivityPerProvisioningKey(t *testing.T) {
 	t.Parallel()
 	start := time.Now().UTC().Truncate(time.Second)
 	decided := func(second int, route, decision, serving, minting, subject string) audit.Record {
@@ -55,7 +55,7 @@ func TestASummaryCountsWhatWasDoneUnderAKey(t *testing.T) {
 		return r
 	}
 
-	a := storeOf(t,
+	a := aggregatorWithRecords(t,
 		decided(9, "billing", audit.Allow, "k1", "k1", "dev/early"),
 		decided(10, "billing", audit.Allow, "k1", "k1", "dev/ana"),
 		decided(11, "billing", audit.Allow, "k1", "k2", "dev/bob"),
@@ -104,7 +104,7 @@ func TestASummaryCountsWhatWasDoneUnderAKey(t *testing.T) {
 }
 
 // A compromised node can write any number of distinct routes and users, so the summary must limit both.
-func TestASummaryIsBounded(t *testing.T) {
+func TestSummarizeLimitsRoutesAndSubjects(t *testing.T) {
 	t.Parallel()
 	const n = 4200
 	records := make([]audit.Record, n)
@@ -114,7 +114,7 @@ func TestASummaryIsBounded(t *testing.T) {
 			Actor:    audit.Actor{Subject: fmt.Sprint("dev/", i), ProvisioningKey: "k1"}}
 	}
 
-	got, err := storeOf(t, records...).Summarize(t.Context(),
+	got, err := aggregatorWithRecords(t, records...).Summarize(t.Context(),
 		&iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"k1"}})
 	if err != nil {
 		t.Fatal(err)
@@ -135,7 +135,7 @@ func TestASummaryIsBounded(t *testing.T) {
 
 func TestSummarizeRefusesBadRequests(t *testing.T) {
 	t.Parallel()
-	a := storeOf(t)
+	a := aggregatorWithRecords(t)
 	many := make([]string, 1025)
 	for i := range many {
 		many[i] = fmt.Sprint("k", i)

@@ -17,7 +17,7 @@ import (
 // three nodes has a full pack and a small one, with records like those of `make bench-audit`.
 func BenchmarkSummarize(b *testing.B) {
 	const records, between = 3 * 85_000, 24 * time.Hour / 10_000_000
-	c, a := seeded(1), newArchiving(b, func(c *collect.Config) { c.SegmentBytes = 0 })
+	c, a := newGenerator(1), newArchiveFixture(b, func(c *collect.Config) { c.SegmentBytes = 0 })
 	begin := c.begin.Add(-records * between)
 	var runs []*writtenRun
 	for _, node := range []string{"n1", "n2", "n3"} {

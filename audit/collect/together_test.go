@@ -15,14 +15,14 @@ import (
 
 // runFrames holds the frames that a store has of one run. A checkpoint and an edge follow every tenth
 // record.
-type stretch []audit.Frame
+type runFrames []audit.Frame
 
 // newRunFrames returns a run of n1 with n records. The first record names the previous run, if there is
 // one.
-func written(t testing.TB, run audit.Run, n int, text string, previous map[string]string) stretch {
+func newRunFrames(t testing.TB, run audit.Run, n int, text string, previous map[string]string) runFrames {
 	t.Helper()
 	tree := audit.NewTree()
-	out := stretch{audit.EdgeOf(run, tree)}
+	out := runFrames{audit.EdgeOf(run, tree)}
 	for i := range n {
 		r := audit.Record{Kind: audit.KindDecision, Time: time.Unix(int64(i), 0), Path: fmt.Sprint(text, i)}
 		if i == 0 {
@@ -48,7 +48,7 @@ func written(t testing.TB, run audit.Run, n int, text string, previous map[strin
 
 // part returns the frames of an aggregator that received the records with from ≤ seq < to. Both bounds must
 // be multiples of ten.
-func (s stretch) part(from, to uint64) stretch {
+func (s runFrames) part(from, to uint64) runFrames {
 	return slices.DeleteFunc(slices.Clone(s), func(f audit.Frame) bool {
 		switch f.Kind {
 		case audit.CheckpointFrame:
@@ -62,13 +62,13 @@ func (s stretch) part(from, to uint64) stretch {
 }
 
 // without returns a copy that lacks the record seq.
-func (s stretch) without(seq uint64) stretch {
+func (s runFrames) without(seq uint64) runFrames {
 	return slices.DeleteFunc(slices.Clone(s),
 		func(f audit.Frame) bool { return f.Kind == audit.RecordFrame && f.Seq == seq })
 }
 
 // withChangedRecord returns a copy in which the record seq has a different body.
-func (s stretch) changed(seq uint64) stretch {
+func (s runFrames) withChangedRecord(seq uint64) runFrames {
 	out := slices.Clone(s)
 	at := slices.IndexFunc(out, func(f audit.Frame) bool { return f.Kind == audit.RecordFrame && f.Seq == seq })
 	out[at].Body = []byte(`{"kind":"decision","path":"another"}`)
@@ -76,7 +76,7 @@ func (s stretch) changed(seq uint64) stretch {
 }
 
 // fetchAnswer returns a fake Fetch stream that delivers the given frames.
-func answer(name string, held stretch) collect.Answer {
+func fetchAnswer(name string, held runFrames) collect.Answer {
 	return collect.Answer{Aggregator: name, Recv: func() (*iapmeshv1.FetchResponse, error) {
 		if len(held) == 0 {
 			return nil, io.EOF
@@ -93,18 +93,18 @@ func answer(name string, held stretch) collect.Answer {
 	}}
 }
 
-func TestWhatSeveralAggregatorsHoldIsOneLog(t *testing.T) {
+func TestVerifyTogetherTreatsAggregatorsAsOneLog(t *testing.T) {
 	t.Parallel()
-	all := written(t, 5, 50, "", nil)
+	all := newRunFrames(t, 5, 50, "", nil)
 	end := func(size uint64) map[string]string {
-		report, _ := collect.VerifyTogether([]collect.Answer{answer("a", all.part(0, size))}, verifier())
+		report, _ := collect.VerifyTogether([]collect.Answer{fetchAnswer("a", all.part(0, size))}, verifier())
 		return map[string]string{"previous_run": report.Runs[0].Run, "previous_size": fmt.Sprint(size),
 			"previous_root": report.Runs[0].Root}
 	}
-	next := written(t, 6, 10, "", end(50))
+	next := newRunFrames(t, 6, 10, "", end(50))
 
 	for name, tc := range map[string]struct {
-		a, b   stretch
+		a, b   runFrames
 		want   audit.FindingKind // empty if no finding is expected
 		proved uint64            // proved records of the first run
 	}{
@@ -115,26 +115,26 @@ func TestWhatSeveralAggregatorsHoldIsOneLog(t *testing.T) {
 		"there and back": {slices.Concat(all.part(0, 10), all.part(40, 50)), all.part(10, 40),
 			"", 50},
 		"each run at another":            {all, next, "", 50},
-		"the next run begun from a copy": {all, written(t, 6, 10, "", end(30)), audit.FindingCopied, 50},
+		"the next run begun from a copy": {all, newRunFrames(t, 6, 10, "", end(30)), audit.FindingCopied, 50},
 
 		"the first part is nowhere":      {all.part(20, 40), all.part(30, 50), audit.FindingMissing, 30},
 		"a part between them is nowhere": {all.part(0, 20), all.part(30, 50), audit.FindingMissing, 40},
 		"a record that only one had": {all.part(0, 20).without(13), all.part(20, 50),
 			audit.FindingMissing, 40},
 		"a record taken away at both": {all.without(13), all.without(13), audit.FindingMissing, 40},
-		"a record changed that only one has": {all.part(0, 20), all.part(20, 50).changed(33),
+		"a record changed that only one has": {all.part(0, 20), all.part(20, 50).withChangedRecord(33),
 			audit.FindingChanged, 40},
-		"a record changed that both have": {all.part(0, 30).changed(25), all.part(20, 50),
+		"a record changed that both have": {all.part(0, 30).withChangedRecord(25), all.part(20, 50),
 			audit.FindingDiffers, 0},
-		"a record changed in the same way": {all.changed(25), all.changed(25), audit.FindingChanged, 40},
-		"two histories, one shown to each": {all, written(t, 5, 40, "x", nil), audit.FindingDiffers, 0},
-		"two histories without a common record": {all.part(0, 20), written(t, 5, 50, "x", nil).part(20, 50),
+		"a record changed in the same way": {all.withChangedRecord(25), all.withChangedRecord(25), audit.FindingChanged, 40},
+		"two histories, one shown to each": {all, newRunFrames(t, 5, 40, "x", nil), audit.FindingDiffers, 0},
+		"two histories without a common record": {all.part(0, 20), newRunFrames(t, 5, 50, "x", nil).part(20, 50),
 			audit.FindingDamaged, 0},
 		"the end of a run that the next one has": {all.part(0, 40), next, audit.FindingNoRun, 40},
 	} {
 		for order, answers := range map[string][]collect.Answer{
-			"":                            {answer("a", tc.a), answer("b", tc.b)},
-			", asked the other way round": {answer("b", tc.b), answer("a", tc.a)},
+			"":                            {fetchAnswer("a", tc.a), fetchAnswer("b", tc.b)},
+			", asked the other way round": {fetchAnswer("b", tc.b), fetchAnswer("a", tc.a)},
 		} {
 			r, errs := collect.VerifyTogether(answers, verifier())
 			if err := errors.Join(errs...); err != nil {
@@ -156,10 +156,10 @@ func TestWhatSeveralAggregatorsHoldIsOneLog(t *testing.T) {
 	}
 }
 
-func TestAnAggregatorThatBreaksOffHidesNothing(t *testing.T) {
+func TestVerifyTogetherDetectsTamperingDespiteBrokenStream(t *testing.T) {
 	t.Parallel()
-	all := written(t, 5, 50, "", nil)
-	broken := answer("a", all.part(0, 30))
+	all := newRunFrames(t, 5, 50, "", nil)
+	broken := fetchAnswer("a", all.part(0, 30))
 	recv := broken.Recv
 	broken.Recv = func() (*iapmeshv1.FetchResponse, error) {
 		part, err := recv()
@@ -169,7 +169,7 @@ func TestAnAggregatorThatBreaksOffHidesNothing(t *testing.T) {
 		return part, nil
 	}
 
-	r, errs := collect.VerifyTogether([]collect.Answer{broken, answer("b", all.part(20, 50).changed(45))},
+	r, errs := collect.VerifyTogether([]collect.Answer{broken, fetchAnswer("b", all.part(20, 50).withChangedRecord(45))},
 		verifier())
 	if errs[0] == nil || errs[1] != nil {
 		t.Errorf("errors = %v, want one for the broken stream only", errs)

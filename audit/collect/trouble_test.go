@@ -21,12 +21,12 @@ import (
 )
 
 // fullDiskStore fails with ENOSPC for every object whose name ends with suffix.
-type noRoomFor struct {
+type fullDiskStore struct {
 	objects.Store
 	suffix string
 }
 
-func (s noRoomFor) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
+func (s fullDiskStore) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
 	if strings.HasSuffix(o.Name, s.suffix) {
 		return syscall.ENOSPC
 	}
@@ -35,13 +35,13 @@ func (s noRoomFor) Put(ctx context.Context, o objects.Object, content io.ReaderA
 
 func TestMergedIndexFilesAreDeletedWhileTheDiskIsFull(t *testing.T) {
 	t.Parallel()
-	a, w := newArchiving(t, nil), numberedRun(1150)
+	a, w := newArchiveFixture(t, nil), numberedRun(1150)
 	w.send(t, a.Aggregator, 0, 1000)
 	a.archive(t, 0)
 	before := len(a.files(t, ".index"))
 
 	w.send(t, a.Aggregator, 1000, 1150)
-	a.WrapArchive(func(s objects.Store) objects.Store { return noRoomFor{s, ""} })
+	a.WrapArchive(func(s objects.Store) objects.Store { return fullDiskStore{s, ""} })
 	a.ahead.Add(int64(2 * time.Minute))
 
 	if err := a.Archive(t.Context()); !errors.Is(err, syscall.ENOSPC) || len(a.files(t, ".index")) > before-8 {
@@ -50,17 +50,17 @@ func TestMergedIndexFilesAreDeletedWhileTheDiskIsFull(t *testing.T) {
 	}
 }
 
-func TestAPackWithoutRoomForItsIndexReplacesItsSegment(t *testing.T) {
+func TestPackReplacesSegmentEvenIfIndexWriteFails(t *testing.T) {
 	t.Parallel()
-	a := newArchiving(t, func(c *collect.Config) { c.Keep = time.Hour })
+	a := newArchiveFixture(t, func(c *collect.Config) { c.Keep = time.Hour })
 	numberedRun(150).send(t, a.Aggregator, 0, 150)
-	a.WrapArchive(func(s objects.Store) objects.Store { return noRoomFor{s, ".index"} })
+	a.WrapArchive(func(s objects.Store) objects.Store { return fullDiskStore{s, ".index"} })
 	a.convert.Store(true)
 
 	if err := a.Archive(t.Context()); !errors.Is(err, syscall.ENOSPC) || len(a.files(t, ".segment")) != 1 {
 		t.Errorf("Archive: error %v, segments %v; want ENOSPC and only the open segment", err, a.files(t, ".segment"))
 	}
-	a.holds(t, "without an index", 0, 150)
+	a.requireRecords(t, "without an index", 0, 150)
 
 	a.ahead.Add(int64(2 * time.Hour))
 	if err := a.DeleteOld(); err != nil || len(a.files(t, ".parquet")) > 0 {
@@ -68,10 +68,10 @@ func TestAPackWithoutRoomForItsIndexReplacesItsSegment(t *testing.T) {
 	}
 }
 
-func TestTheIndexInMemoryDoesNotGrowWhileNothingCanBeConverted(t *testing.T) {
+func TestInMemoryIndexStaysBoundedWhileConversionFails(t *testing.T) {
 	t.Parallel()
-	a, w := newArchiving(t, func(c *collect.Config) { c.SegmentBytes = 4 << 10 }), numberedRun(200)
-	a.WrapArchive(func(s objects.Store) objects.Store { return noRoomFor{s, ""} })
+	a, w := newArchiveFixture(t, func(c *collect.Config) { c.SegmentBytes = 4 << 10 }), numberedRun(200)
+	a.WrapArchive(func(s objects.Store) objects.Store { return fullDiskStore{s, ""} })
 	a.convert.Store(true)
 
 	for sent := 0; sent < 200; sent += 10 {
@@ -82,12 +82,12 @@ func TestTheIndexInMemoryDoesNotGrowWhileNothingCanBeConverted(t *testing.T) {
 	if n, all := a.IndexedInMemory(), len(a.files(t, ".segment")); n > 15 || all < 18 {
 		t.Errorf("%d of %d segments are indexed in memory, want at most 15 of at least 18", n, all)
 	}
-	a.holds(t, "afterwards", 0, 200)
+	a.requireRecords(t, "afterwards", 0, 200)
 }
 
-func TestARunThatCannotBeClosedIsNotIndexedInMemory(t *testing.T) {
+func TestSegmentThatCannotBeClosedIsNotIndexedInMemory(t *testing.T) {
 	t.Parallel()
-	a := newArchiving(t, nil)
+	a := newArchiveFixture(t, nil)
 	numberedRun(10).send(t, a.Aggregator, 0, 10)
 	next := filepath.Join(filepath.Dir(a.files(t, ".segment")[0]), "00000000000000000010.segment")
 	if err := os.Mkdir(next, 0o700); err != nil { // blocks the creation of the next segment, as a full disk would
@@ -104,7 +104,7 @@ func TestARunThatCannotBeClosedIsNotIndexedInMemory(t *testing.T) {
 
 func TestRetentionDeletesPacksWhoseRunHasNoDirectory(t *testing.T) {
 	t.Parallel()
-	a := newArchiving(t, func(c *collect.Config) { c.Keep = 72 * time.Hour })
+	a := newArchiveFixture(t, func(c *collect.Config) { c.Keep = 72 * time.Hour })
 	numberedRun(10).send(t, a.Aggregator, 0, 10)
 	a.archive(t, 2*time.Hour)
 
@@ -133,12 +133,12 @@ func packDamages() map[string]func(path string, data []byte) error {
 	}
 }
 
-func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
+func TestSearchReportsDamagedPack(t *testing.T) {
 	t.Parallel()
 	for name, damage := range packDamages() {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			a := newArchiving(t, nil)
+			a := newArchiveFixture(t, nil)
 			numberedRun(150).send(t, a.Aggregator, 0, 150)
 			a.archive(t, 0)
 
@@ -178,15 +178,15 @@ func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
 				t.Fatal(err)
 			}
 			a.archive(t, 0)
-			a.holds(t, "with the pack from a backup", 0, 150)
+			a.requireRecords(t, "with the pack from a backup", 0, 150)
 		})
 	}
 }
 
-func TestASearchDoesNotFailWhileRecordsAreConvertedAndDeleted(t *testing.T) {
+func TestSearchSucceedsDuringConversionAndDeletion(t *testing.T) {
 	t.Parallel()
 	const records = 400
-	a := newArchiving(t, func(c *collect.Config) { c.SegmentBytes, c.KeepBytes = 4<<10, 40<<10 })
+	a := newArchiveFixture(t, func(c *collect.Config) { c.SegmentBytes, c.KeepBytes = 4<<10, 40<<10 })
 	w := numberedRun(records)
 	a.convert.Store(true)
 

@@ -8,7 +8,7 @@ import (
 )
 
 // Otherwise, access that was used only in the missing records would count as unused.
-func TestLastOpenedKnowsNothingBeforeRecordsThatAreMissing(t *testing.T) {
+func TestLastOpenedReportsLogCompleteOnlyAfterMissingRecords(t *testing.T) {
 	t.Parallel()
 	begin := time.Now().Add(-time.Minute).Truncate(time.Second)
 
@@ -20,7 +20,7 @@ func TestLastOpenedKnowsNothingBeforeRecordsThatAreMissing(t *testing.T) {
 		"the node could not keep some": {15, 10, 15 * time.Second},
 		"the aggregator has lost some": {-1, 20, 20 * time.Second},
 	} {
-		a, w := newArchiving(t, nil), &writtenRun{node: "n1", run: audit.Run(begin.UnixMilli() << 16)}
+		a, w := newArchiveFixture(t, nil), &writtenRun{node: "n1", run: audit.Run(begin.UnixMilli() << 16)}
 		for i := range 30 {
 			r := audit.Record{Kind: audit.KindDecision, Time: begin.Add(time.Duration(i) * time.Second)}
 			if i == tc.gap {

@@ -9,14 +9,14 @@ import (
 	"github.com/iapmesh/iapmesh/audit/export"
 )
 
-func TestOnlyAnExportThatAsksGetsContent(t *testing.T) {
+func TestExportIncludesContentOnlyIfConfigured(t *testing.T) {
 	t.Parallel()
 	e := entry(0)
 	e.Record.SetContent([]byte("secret"))
 
 	for _, asks := range []bool{false, true} {
 		var lines strings.Builder
-		got := receive(t, func(http.ResponseWriter, *http.Request, string) {})
+		got := newReceiver(t, func(http.ResponseWriter, *http.Request, string) {})
 		ocsf, otlp := got.config, got.config
 		ocsf.OCSF, otlp.OTLP = got.url, got.url
 		for _, c := range []export.Config{ocsf, otlp, {Stdout: true}} {
@@ -36,7 +36,7 @@ func TestOnlyAnExportThatAsksGetsContent(t *testing.T) {
 	}
 }
 
-func TestNoExportGetsTheFullTextOfAStatement(t *testing.T) {
+func TestExportNeverIncludesFullStatementText(t *testing.T) {
 	t.Parallel()
 	e := entry(0)
 	e.Record.Detail = map[string]string{"event": "full_text"}

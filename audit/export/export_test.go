@@ -34,7 +34,7 @@ func entry(seq uint64) collect.Entry {
 const line0 = `{"id":"px-1/01988f0e5a3c9d21/0","record":{"kind":"decision","time":"2026-03-01T12:00:00Z",` +
 	`"path":"/a\nb"}}` + "\n"
 
-func TestLinesAreAppendedToTheFile(t *testing.T) {
+func TestFileExportAppendsAcrossRotationAndTruncation(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "audit.jsonl")
 	send := export.New(export.Config{File: path}, io.Discard, nil)
@@ -78,7 +78,7 @@ func TestLinesAreAppendedToTheFile(t *testing.T) {
 	expect(path, line("3")[:20]+"\n"+line("3"))
 }
 
-func TestAFileThatCannotBeWrittenIsAnError(t *testing.T) {
+func TestFileExportFailsForUnwritablePath(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	pipe := filepath.Join(dir, "pipe")
@@ -96,7 +96,7 @@ func TestAFileThatCannotBeWrittenIsAnError(t *testing.T) {
 	}
 }
 
-func TestStandardOutput(t *testing.T) {
+func TestStdoutExportWritesJSONLinesAndHonorsCancellation(t *testing.T) {
 	t.Parallel()
 	var out bytes.Buffer
 	if err := export.New(export.Config{Stdout: true}, &out, nil)(t.Context(), []collect.Entry{entry(0)}); err != nil ||
@@ -116,7 +116,7 @@ func TestStandardOutput(t *testing.T) {
 
 // Writing to a closed pipe must return an error. By default, it would kill the process if the pipe is
 // standard output.
-func TestTheProcessGoesOnIfNobodyReadsStandardOutput(t *testing.T) {
+func TestStdoutExportSurvivesBrokenPipe(t *testing.T) {
 	const child = "IAPMESH_TEST_EXPORTS_TO_STDOUT"
 	if os.Getenv(child) != "" {
 		err := export.New(export.Config{Stdout: true}, os.Stdout, nil)(t.Context(), []collect.Entry{entry(0)})
@@ -162,7 +162,7 @@ func tlsServer(t *testing.T, clients tls.ClientAuthType) (l net.Listener, caFile
 	return l, caFile
 }
 
-func TestSyslog(t *testing.T) {
+func TestSyslogExportFormatsAndFramesMessages(t *testing.T) {
 	t.Parallel()
 	l, caFile := tlsServer(t, tls.NoClientCert)
 	received := make(chan string, 1)
@@ -209,7 +209,7 @@ func TestSyslog(t *testing.T) {
 	}
 }
 
-func TestSyslogReceiversThatDoNotTakeTheRecords(t *testing.T) {
+func TestSyslogExportReportsReceiverFailures(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		clients tls.ClientAuthType

@@ -157,7 +157,7 @@ func (c factCase) entries() []collect.Entry {
 	return []collect.Entry{e}
 }
 
-func TestEveryKindHasAFactCase(t *testing.T) {
+func TestFactCasesCoverEveryRecordKind(t *testing.T) {
 	t.Parallel()
 	cases := slices.Collect(maps.Values(factCases()))
 	for _, kind := range auditfacts.StoredKinds() {
@@ -194,7 +194,7 @@ func flatten(into map[string]any, path string, value any) {
 
 func TestOCSFMapsEveryKind(t *testing.T) {
 	t.Parallel()
-	r := receive(t, func(http.ResponseWriter, *http.Request, string) {})
+	r := newReceiver(t, func(http.ResponseWriter, *http.Request, string) {})
 	for name, tc := range factCases() {
 		t.Run(name, func(t *testing.T) {
 			must.Do(t, r.ocsf()(t.Context(), tc.entries()))
@@ -287,7 +287,7 @@ func TestOTLPMapsEveryKind(t *testing.T) {
 		}
 	}
 
-	r := receive(t, func(http.ResponseWriter, *http.Request, string) {})
+	r := newReceiver(t, func(http.ResponseWriter, *http.Request, string) {})
 	for name, tc := range factCases() {
 		t.Run(name, func(t *testing.T) {
 			must.Do(t, r.otlp(nil)(t.Context(), tc.entries()))

@@ -31,7 +31,7 @@ type receiver struct {
 	bodies []string
 }
 
-func receive(t *testing.T, answer func(w http.ResponseWriter, r *http.Request, body string)) *receiver {
+func newReceiver(t *testing.T, answer func(w http.ResponseWriter, r *http.Request, body string)) *receiver {
 	t.Helper()
 	got := &receiver{}
 	s := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -89,9 +89,9 @@ func samples() []collect.Entry {
 	return []collect.Entry{allowed, anonymous, forged, admin}
 }
 
-func TestOCSF(t *testing.T) {
+func TestOCSFExportFormat(t *testing.T) {
 	t.Parallel()
-	r := receive(t, func(w http.ResponseWriter, r *http.Request, _ string) {
+	r := newReceiver(t, func(w http.ResponseWriter, r *http.Request, _ string) {
 		if r.Header.Get("Authorization") != "Bearer t0ken" || r.Header.Get("Content-Type") != "application/json" {
 			w.WriteHeader(http.StatusUnauthorized)
 		}
@@ -157,9 +157,9 @@ func TestOCSF(t *testing.T) {
 
 // The first eight methods are the values that objects/http_request.json in github.com/ocsf/ocsf-schema
 // allows before version 1.6.0.
-func TestOCSFHasOnlyMethodsOfItsSchema(t *testing.T) {
+func TestOCSFHTTPMethodIsLimitedToSchemaValues(t *testing.T) {
 	t.Parallel()
-	r := receive(t, func(http.ResponseWriter, *http.Request, string) {})
+	r := newReceiver(t, func(http.ResponseWriter, *http.Request, string) {})
 	for i, method := range strings.Fields("CONNECT DELETE GET HEAD OPTIONS POST PUT TRACE PATCH MKCOL get") {
 		entries := samples()[:1]
 		entries[0].Record.Method = method
@@ -174,10 +174,10 @@ func TestOCSFHasOnlyMethodsOfItsSchema(t *testing.T) {
 	}
 }
 
-func TestOTLP(t *testing.T) {
+func TestOTLPExportFormatAndResponseHandling(t *testing.T) {
 	t.Parallel()
 	answer := `{}`
-	r := receive(t, func(w http.ResponseWriter, _ *http.Request, _ string) { _, _ = io.WriteString(w, answer) })
+	r := newReceiver(t, func(w http.ResponseWriter, _ *http.Request, _ string) { _, _ = io.WriteString(w, answer) })
 	var log strings.Builder
 	send := r.otlp(slog.New(slog.NewTextHandler(&log, nil)))
 
@@ -221,7 +221,7 @@ func TestOTLP(t *testing.T) {
 	}
 }
 
-func TestHTTPReceiversThatDoNotTakeTheRecords(t *testing.T) {
+func TestHTTPExportReportsReceiverFailures(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		answer func(http.ResponseWriter, *http.Request, string)
@@ -241,7 +241,7 @@ func TestHTTPReceiversThatDoNotTakeTheRecords(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			r := receive(t, tc.answer)
+			r := newReceiver(t, tc.answer)
 			err := r.ocsf()(t.Context(), samples())
 			if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), tc.want) ||
 				strings.Contains(err.Error(), "s3cret") || strings.Contains(err.Error(), "t0ken") {

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditlog/rejections"
 )
 
-func TestErrorHasTheReceiversExplanation(t *testing.T) {
+func TestExportErrorIncludesReceiversExplanation(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		status     int
@@ -29,7 +29,7 @@ func TestErrorHasTheReceiversExplanation(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			r := receive(t, func(w http.ResponseWriter, _ *http.Request, _ string) {
+			r := newReceiver(t, func(w http.ResponseWriter, _ *http.Request, _ string) {
 				w.WriteHeader(tc.status)
 				_, _ = io.WriteString(w, tc.body)
 			})
@@ -43,7 +43,7 @@ func TestErrorHasTheReceiversExplanation(t *testing.T) {
 	}
 }
 
-func TestExplanationHasNoSecrets(t *testing.T) {
+func TestReceiversExplanationIsStrippedOfSecrets(t *testing.T) {
 	t.Parallel()
 	const apiKey = "Zq81hTn4Lw0pXv7cRb52"
 	e := entry(0)
@@ -54,7 +54,7 @@ func TestExplanationHasNoSecrets(t *testing.T) {
 		"a rejection":       "",
 		"a partial success": `{"partialSuccess":{"rejectedLogRecords":1,"errorMessage":%q}}`,
 	} {
-		r := receive(t, func(w http.ResponseWriter, r *http.Request, _ string) {
+		r := newReceiver(t, func(w http.ResponseWriter, r *http.Request, _ string) {
 			echo := fmt.Sprintf("cannot index: %s for %s, key %.10s..., value %.20s..., salt %s",
 				r.Header.Get("Authorization"), r.RequestURI, apiKey, content, e.Record.Content.Salt)
 			if format == "" {
@@ -69,13 +69,13 @@ func TestExplanationHasNoSecrets(t *testing.T) {
 		var log strings.Builder
 		err := export.New(c, nil, slog.New(slog.NewTextHandler(&log, nil)))(t.Context(), []collect.Entry{e})
 
-		said := fmt.Sprint(err, log.String())
-		if !strings.Contains(said, "cannot index") {
-			t.Errorf("%s: error and log = %s, want the receiver's explanation", name, said)
+		reported := fmt.Sprint(err, log.String())
+		if !strings.Contains(reported, "cannot index") {
+			t.Errorf("%s: error and log = %s, want the receiver's explanation", name, reported)
 		}
 		for _, secret := range []string{"t0ken", "s3cret", apiKey[:10], content[:20], e.Record.Content.Salt} {
-			if strings.Contains(said, secret) {
-				t.Errorf("%s: the secret %q leaked into the error or log: %s", name, secret, said)
+			if strings.Contains(reported, secret) {
+				t.Errorf("%s: the secret %q leaked into the error or log: %s", name, secret, reported)
 			}
 		}
 	}
@@ -91,7 +91,7 @@ func TestOTLPPartialSuccessIsReported(t *testing.T) {
 		`{"partialSuccess":{"rejectedLogRecords":"-1"}}`:  0,
 		`{"partialSuccess":{"rejectedLogRecords":"900"}}`: len(samples()),
 	} {
-		r := receive(t, func(w http.ResponseWriter, _ *http.Request, _ string) { _, _ = io.WriteString(w, answer) })
+		r := newReceiver(t, func(w http.ResponseWriter, _ *http.Request, _ string) { _, _ = io.WriteString(w, answer) })
 
 		got := 0
 		ctx := rejections.Count(t.Context(), &got)

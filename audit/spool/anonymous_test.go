@@ -32,7 +32,7 @@ func useAnonymousShare(t *testing.T, s *spool.Spool) {
 func TestAnonymousShareSurvivesRestartUntilAcknowledged(t *testing.T) {
 	t.Parallel()
 	cfg := smallConfig(t)
-	s, stop := running(t, cfg)
+	s, stop := startSpool(t, cfg)
 	useAnonymousShare(t, s)
 	if s.Fullness() > 0.25 || s.Healthy() != nil {
 		t.Errorf("fullness = %v, health = %v; want at most 0.25 and no error", s.Fullness(), s.Healthy())
@@ -40,12 +40,12 @@ func TestAnonymousShareSurvivesRestartUntilAcknowledged(t *testing.T) {
 	name, size := s.RunName(), s.Depth()
 	stop()
 
-	s, _ = running(t, cfg)
+	s, _ = startSpool(t, cfg)
 	if err := s.AdmitsAnonymous(); !fault.Is(err, fault.Exhausted) {
 		t.Fatalf("AdmitsAnonymous after a restart: got error %v, want Exhausted", err)
 	}
 
-	shipped := read(t, s, nil, name, size)[name]
+	shipped := readUntilProved(t, s, nil, name, size)[name]
 	run, _ := audit.ParseRun(name)
 	if err := s.Acknowledge(run, shipped.proved, shipped.root, nil); err != nil {
 		t.Fatal(err)
@@ -55,10 +55,10 @@ func TestAnonymousShareSurvivesRestartUntilAcknowledged(t *testing.T) {
 	}
 }
 
-func TestAnonymousShareCoversThePathInAnOutcome(t *testing.T) {
+func TestAnonymousShareAccountsForPathInOutcome(t *testing.T) {
 	t.Parallel()
 	cfg := smallConfig(t)
-	s, _ := running(t, cfg)
+	s, _ := startSpool(t, cfg)
 
 	// Each admitted request also writes an outcome, which repeats the path.
 	record := &audit.Record{Kind: audit.KindDecision, Decision: audit.Allow, Path: strings.Repeat("/x", 2000)}
@@ -79,12 +79,12 @@ func TestAnonymousShareCoversThePathInAnOutcome(t *testing.T) {
 func TestUsersDoNotUseTheAnonymousShare(t *testing.T) {
 	t.Parallel()
 	cfg := smallConfig(t)
-	s, stop := running(t, cfg)
+	s, stop := startSpool(t, cfg)
 	_ = fill(t, s, denial)
 	before := s.AdmitsAnonymous()
 	stop()
 
-	s, _ = running(t, cfg)
+	s, _ = startSpool(t, cfg)
 	if after := s.AdmitsAnonymous(); before != nil || after != nil {
 		t.Errorf("AdmitsAnonymous = %v before and %v after a restart, want no error in both cases", before, after)
 	}
@@ -93,7 +93,7 @@ func TestUsersDoNotUseTheAnonymousShare(t *testing.T) {
 func TestRefusalsAndGapsBeyondTheShareAreOnlyCounted(t *testing.T) {
 	t.Parallel()
 	cfg := smallConfig(t)
-	s, stop := running(t, cfg)
+	s, stop := startSpool(t, cfg)
 	useAnonymousShare(t, s)
 	name, size := s.RunName(), s.Depth()
 
@@ -108,8 +108,8 @@ func TestRefusalsAndGapsBeyondTheShareAreOnlyCounted(t *testing.T) {
 	_ = refusals.Run(ended)
 	stop()
 
-	s, _ = running(t, cfg)
-	got := read(t, s, nil, name, size+2)[name].records[size:]
+	s, _ = startSpool(t, cfg)
+	got := readUntilProved(t, s, nil, name, size+2)[name].records[size:]
 	if len(got) != 2 || got[0].Refusals == nil || got[0].Refusals.Count != 5 || got[1].Gap.Count != 5 {
 		t.Errorf("records beyond the share = %+v, want one refusal count and one gap, of 5 each", got)
 	}

@@ -20,7 +20,7 @@ func (neverDone) Err() error                  { return nil }
 func (neverDone) Value(any) any               { return nil }
 
 // typicalDecision returns a decision record as the proxy writes it, of about 900 bytes.
-func typical() audit.Record {
+func typicalDecision() audit.Record {
 	return audit.Record{
 		Kind: audit.KindDecision, Time: time.Now(), RequestID: "01JD6Z6J7Q8R9S0T1U2V3W4X5Y",
 		TraceID: "4bf92f3577b34da6a3ce929d0e0e4736",
@@ -43,7 +43,7 @@ func BenchmarkAppendDurable64(b *testing.B) {
 	const producers = 64
 	cfg := config(b.TempDir())
 	cfg.SegmentBytes = 64 << 20
-	s, _ := running(b, cfg)
+	s, _ := startSpool(b, cfg)
 
 	ctx, cancel := context.WithCancel(b.Context())
 	var shipper sync.WaitGroup
@@ -69,7 +69,7 @@ func BenchmarkAppendDurable64(b *testing.B) {
 	latencies := make([][]time.Duration, producers)
 	b.ReportAllocs()
 	b.ResetTimer()
-	start, before := time.Now(), cpu(b)
+	start, before := time.Now(), cpuTime(b)
 
 	var wg sync.WaitGroup
 	for p := range producers {
@@ -79,7 +79,7 @@ func BenchmarkAppendDurable64(b *testing.B) {
 		}
 		latencies[p] = make([]time.Duration, 0, n)
 		wg.Go(func() {
-			rec := typical()
+			rec := typicalDecision()
 			for range n {
 				t0 := time.Now()
 				ticket, err := s.Append(&rec)
@@ -96,7 +96,7 @@ func BenchmarkAppendDurable64(b *testing.B) {
 	}
 	wg.Wait()
 
-	elapsed, spent := time.Since(start), cpu(b)-before
+	elapsed, spent := time.Since(start), cpuTime(b)-before
 	b.StopTimer()
 	cancel()
 	shipper.Wait()
@@ -110,7 +110,7 @@ func BenchmarkAppendDurable64(b *testing.B) {
 
 // cpuTime returns the CPU time that the process has used, including the shipper. Unlike wall time, it does
 // not grow on a busy machine.
-func cpu(b *testing.B) time.Duration {
+func cpuTime(b *testing.B) time.Duration {
 	b.Helper()
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
@@ -124,8 +124,8 @@ func cpu(b *testing.B) time.Duration {
 func BenchmarkAppend(b *testing.B) {
 	cfg := config(b.TempDir())
 	cfg.SegmentBytes, cfg.MaxBytes = 64<<20, 4<<30
-	s, _ := running(b, cfg)
-	rec := typical()
+	s, _ := startSpool(b, cfg)
+	rec := typicalDecision()
 
 	b.ReportAllocs()
 	for i := 0; b.Loop(); i++ {

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestTheEndIsTheSameInMemoryAndOnDisk(t *testing.T) {
+func TestReadEndMatchesInMemoryEnd(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	if _, err := spool.ReadEnd(dir); !fault.Is(err, fault.NotFound) {
@@ -18,17 +18,17 @@ func TestTheEndIsTheSameInMemoryAndOnDisk(t *testing.T) {
 	}
 
 	for range 2 { // the second run follows a run that was not completely shipped
-		s, stop := running(t, config(dir))
-		id := durable(t, s, decision(0))
+		s, stop := startSpool(t, config(dir))
+		id := appendDurably(t, s, decision(0))
 		<-s.Hasten()
 
-		first := read(t, s, nil, id.Run, 2)
+		first := readUntilProved(t, s, nil, id.Run, 2)
 		run, _ := audit.ParseRun(id.Run)
 		if err := s.Acknowledge(run, 2, first[id.Run].root, nil); err != nil {
 			t.Fatal(err)
 		}
 
-		durable(t, s, decision(1))
+		appendDurably(t, s, decision(1))
 		stop()
 		want := spool.End{Run: run, Size: 3, Stored: 2}
 		if read, err := spool.ReadEnd(dir); err != nil || read != want || s.End() != want {
@@ -38,20 +38,20 @@ func TestTheEndIsTheSameInMemoryAndOnDisk(t *testing.T) {
 }
 
 // `iapmesh leave` does not know the node's segment_bytes, so it may open the spool with a smaller value.
-func TestTheLastRecordsAreSignedAlsoWithSmallerSegments(t *testing.T) {
+func TestLastRecordsAreSignedWhenReopenedWithSmallerSegments(t *testing.T) {
 	t.Parallel()
 	const records = segmentBytes / 64
 	dir := t.TempDir()
 	large := config(dir)
 	large.SegmentBytes *= 8
-	s, stop := running(t, large)
+	s, stop := startSpool(t, large)
 
 	for i := range records {
 		if _, err := s.Append(decision(i)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	last := durable(t, s, decision(records))
+	last := appendDurably(t, s, decision(records))
 	stop()
 
 	path := segments(t, dir)[0]
@@ -68,6 +68,6 @@ func TestTheLastRecordsAreSignedAlsoWithSmallerSegments(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	s, _ = running(t, config(dir))
-	read(t, s, nil, last.Run, last.Seq+1)
+	s, _ = startSpool(t, config(dir))
+	readUntilProved(t, s, nil, last.Run, last.Seq+1)
 }

@@ -11,10 +11,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fileformat"
 )
 
-func TestANewerSpoolIsLeftAlone(t *testing.T) {
+func TestSpoolWithNewerFormatIsRejectedAndUnchanged(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	_, stop := running(t, config(dir))
+	_, stop := startSpool(t, config(dir))
 	stop()
 	if got, err := os.ReadFile(filepath.Join(dir, "owner")); !strings.Contains(string(got), `"version":1,`) {
 		t.Errorf("owner file of a new spool = %s, error %v; want version 1", got, err)

@@ -9,10 +9,10 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestWhenCheckpointsAreSigned(t *testing.T) {
+func TestCheckpointSigningSchedule(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s, stop := running(t, config(t.TempDir()))
+		s, stop := startSpool(t, config(t.TempDir()))
 		defer stop()
 
 		reader, last := s.Reader(nil), time.Now()
@@ -53,7 +53,7 @@ func TestWhenCheckpointsAreSigned(t *testing.T) {
 			acknowledge(next("idle", time.Minute+time.Millisecond, time.Minute+time.Second))
 		}
 
-		durable(t, s, decision(1))
+		appendDurably(t, s, decision(1))
 		acknowledge(next("after a record", 0, time.Second))
 		s.Gap("billing", "full")
 		acknowledge(next("after a request without a record", 0, time.Second))

@@ -66,7 +66,7 @@ func appendForever(dir string) {
 	os.Exit(1)
 }
 
-func TestNothingDurableIsLostByKill9(t *testing.T) {
+func TestDurableRecordsSurviveSIGKILL(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	acknowledged := map[string]map[uint64]string{} // run → seq → path
@@ -108,8 +108,8 @@ func TestNothingDurableIsLostByKill9(t *testing.T) {
 		}
 	}
 
-	s, _ := running(t, config(dir))
-	auditLogs := read(t, s, nil, s.RunName(), 1)
+	s, _ := startSpool(t, config(dir))
+	auditLogs := readUntilProved(t, s, nil, s.RunName(), 1)
 	if len(acknowledged) != 3 || len(auditLogs) != 4 {
 		t.Fatalf("acknowledged runs = %d, runs in the spool = %d; want 3 and 4", len(acknowledged), len(auditLogs))
 	}

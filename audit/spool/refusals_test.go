@@ -16,7 +16,7 @@ import (
 
 func TestRefusalsAreCountedPerSource(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
 
 	for range 1000 {
@@ -34,7 +34,7 @@ func TestRefusalsAreCountedPerSource(t *testing.T) {
 	}
 
 	got := map[string]uint64{}
-	for _, rec := range read(t, s, nil, s.RunName(), 4)[s.RunName()].records[1:] {
+	for _, rec := range readUntilProved(t, s, nil, s.RunName(), 4)[s.RunName()].records[1:] {
 		if rec.Kind != audit.KindRefusals || rec.Refusals.Reason != "no session" ||
 			rec.Refusals.From.After(rec.Refusals.To) {
 			t.Errorf("record = %+v, want a refusal count with the reason \"no session\" and a valid time span", rec)
@@ -48,9 +48,9 @@ func TestRefusalsAreCountedPerSource(t *testing.T) {
 
 // The request ID on the page of a failed sign-in must lead to a record with the reason. Later refusals are
 // only counted, so that an unauthenticated client cannot fill the audit log.
-func TestTheFirstRefusalsOfASourceHaveARecordEach(t *testing.T) {
+func TestFirstRefusalsFromSourceAreRecordedIndividually(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	var log bytes.Buffer
 	r := spool.NewRefusals(s, slog.New(slog.NewTextHandler(&log, nil)))
 
@@ -67,7 +67,7 @@ func TestTheFirstRefusalsOfASourceHaveARecordEach(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	records := read(t, s, nil, s.RunName(), 62)[s.RunName()].records[1:]
+	records := readUntilProved(t, s, nil, s.RunName(), 62)[s.RunName()].records[1:]
 	count := records[len(records)-1]
 	if len(records) != 61 || records[59].RequestID != "id-59" || records[59].Reason != "no\ncookie" ||
 		count.Kind != audit.KindRefusals || count.Refusals.Count != 940 || count.SourceIP != "2001::/64" {
@@ -82,9 +82,9 @@ func TestTheFirstRefusalsOfASourceHaveARecordEach(t *testing.T) {
 	}
 }
 
-func TestCountKeepsTheRouteAndKeyOfItsRefusals(t *testing.T) {
+func TestRefusalCountKeepsRouteAndKey(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
 	for range 100 {
 		r.Record(netip.MustParseAddr("203.0.113.7"), &audit.Record{Kind: audit.KindDecision, Route: "billing",
@@ -96,16 +96,16 @@ func TestCountKeepsTheRouteAndKeyOfItsRefusals(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	count := read(t, s, nil, s.RunName(), 62)[s.RunName()].records[61]
+	count := readUntilProved(t, s, nil, s.RunName(), 62)[s.RunName()].records[61]
 	if count.Refusals.Count != 40 || count.Decision != audit.Deny || count.Route != "billing" ||
 		count.Detail["key"] != "k1" || count.Detail["caller"] != "service/ci" {
 		t.Errorf("count record = %+v, want 40 denials for route billing, key k1 and caller service/ci", count)
 	}
 }
 
-func TestAFloodOfSourcesIsBounded(t *testing.T) {
+func TestRefusalRecordsAreBoundedForManySources(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
 
 	for i := range 50_000 {
@@ -116,7 +116,7 @@ func TestAFloodOfSourcesIsBounded(t *testing.T) {
 	end()
 	_ = r.Run(ended)
 
-	records := read(t, s, nil, s.RunName(), 1026)[s.RunName()].records[1:]
+	records := readUntilProved(t, s, nil, s.RunName(), 1026)[s.RunName()].records[1:]
 	var total uint64
 	for _, rec := range records {
 		total += rec.Refusals.Count
@@ -134,12 +134,12 @@ func flushed(t *testing.T, s *spool.Spool, r *spool.Refusals, n uint64) []audit.
 	if err := r.Run(stopped); err != nil {
 		t.Fatal(err)
 	}
-	return read(t, s, nil, s.RunName(), n+1)[s.RunName()].records[1:]
+	return readUntilProved(t, s, nil, s.RunName(), n+1)[s.RunName()].records[1:]
 }
 
-func TestFloodDoesNotHideARevokedSessionOrTurnSignInsIntoRefusals(t *testing.T) {
+func TestRefusalFloodKeepsRevokedSessionAndSignInsDistinct(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
 	thief := netip.MustParseAddr("203.0.113.7")
 	const counters = 1024

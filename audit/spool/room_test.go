@@ -43,11 +43,11 @@ func fill(t *testing.T, s *spool.Spool, r func(int) *audit.Record) error {
 	return nil
 }
 
-func TestAFullSpoolKeepsRoomForDenialsAndGaps(t *testing.T) {
+func TestFullSpoolReservesSpaceForDenialsAndGaps(t *testing.T) {
 	t.Parallel()
 	cfg := config(t.TempDir())
 	cfg.MaxBytes = 2 * segmentBytes
-	s, _ := running(t, cfg)
+	s, _ := startSpool(t, cfg)
 
 	if err := fill(t, s, decision); !fault.Is(err, fault.Exhausted) {
 		t.Fatalf("Append to a full spool: got error %v, want Exhausted", err)
@@ -56,12 +56,12 @@ func TestAFullSpoolKeepsRoomForDenialsAndGaps(t *testing.T) {
 		t.Errorf("Healthy on a full spool: got error %v, want Exhausted", err)
 	}
 
-	durable(t, s, denial(1))
+	appendDurably(t, s, denial(1))
 	s.Gap("billing", "spool full")
 	s.Gap("billing", "spool full")
 	eventually(t, "both gaps are recorded", func() bool { // in one record, or in two if a second boundary fell between them
 		var count uint64
-		for _, r := range read(t, s, nil, s.RunName(), s.Depth())[s.RunName()].records {
+		for _, r := range readUntilProved(t, s, nil, s.RunName(), s.Depth())[s.RunName()].records {
 			if r.Kind == audit.KindGap && r.Gap.Route == "billing" && r.Gap.Reason == "spool full" {
 				count += r.Gap.Count
 			}
@@ -78,11 +78,11 @@ func TestAFullSpoolKeepsRoomForDenialsAndGaps(t *testing.T) {
 	eventually(t, "another gap record is written", func() bool { return s.Depth() == before+1 })
 }
 
-func TestAcknowledgedRoomIsUsedAgain(t *testing.T) {
+func TestSpoolReusesSpaceOfAcknowledgedRecords(t *testing.T) {
 	t.Parallel()
 	cfg := config(t.TempDir())
 	cfg.MaxBytes = 2 * segmentBytes
-	s, stop := running(t, cfg)
+	s, stop := startSpool(t, cfg)
 
 	var acknowledged uint64
 	for round := range 4 {
@@ -90,7 +90,7 @@ func TestAcknowledgedRoomIsUsedAgain(t *testing.T) {
 			t.Fatalf("round %d: filling the spool: got error %v, want Exhausted", round, err)
 		}
 
-		tr := read(t, s, nil, s.RunName(), acknowledged+s.Depth())[s.RunName()]
+		tr := readUntilProved(t, s, nil, s.RunName(), acknowledged+s.Depth())[s.RunName()]
 		acknowledged = tr.proved
 		run, _ := audit.ParseRun(s.RunName())
 		if err := s.Acknowledge(run, tr.proved, audit.Hash{1}, nil); !fault.Is(err, fault.Conflict) {
@@ -110,7 +110,7 @@ func TestAcknowledgedRoomIsUsedAgain(t *testing.T) {
 	}
 
 	stop()
-	s, _ = running(t, cfg)
+	s, _ = startSpool(t, cfg)
 	if d := s.Depth(); d > 1 { // allows for the first record of the new run
 		t.Errorf("depth after a restart = %d, want at most 1: the acknowledgement must persist", d)
 	}
@@ -149,14 +149,14 @@ func (f badFile) Sync() error {
 	return f.File.Sync()
 }
 
-func TestASyncThatFailsPoisonsTheSpool(t *testing.T) {
+func TestFailedSyncMakesSpoolUnavailableUntilRestart(t *testing.T) {
 	t.Parallel()
 	disk := badDisk{fatal: []byte("/invoice/2")} // fail only at this record, or a checkpoint's sync could hit the error first
 	cfg := config(t.TempDir())
 	cfg.OpenFile = disk.open
-	s, stop := running(t, cfg)
+	s, stop := startSpool(t, cfg)
 
-	kept := durable(t, s, decision(1))
+	kept := appendDurably(t, s, decision(1))
 	ticket, err := s.Append(decision(2))
 	if err != nil {
 		t.Fatal(err)
@@ -174,21 +174,21 @@ func TestASyncThatFailsPoisonsTheSpool(t *testing.T) {
 	}
 
 	stop()
-	s, _ = running(t, cfg)
+	s, _ = startSpool(t, cfg)
 	if s.RunName() == kept.Run {
 		t.Error("the spool continued the same run after a failed sync, want a new run")
 	}
-	if tr := read(t, s, nil, s.RunName(), 1)[kept.Run]; tr.proved < kept.Seq+1 {
+	if tr := readUntilProved(t, s, nil, s.RunName(), 1)[kept.Run]; tr.proved < kept.Seq+1 {
 		t.Errorf("the old run is proved up to %d, want it to include the durable record %d", tr.proved, kept.Seq)
 	}
 }
 
-func TestAFullDiskRefusesAndRecovers(t *testing.T) {
+func TestSpoolRefusesOnFullDiskAndRecovers(t *testing.T) {
 	t.Parallel()
 	var disk badDisk
 	cfg := config(t.TempDir())
 	cfg.OpenFile = disk.open
-	s, _ := running(t, cfg)
+	s, _ := startSpool(t, cfg)
 	eventually(t, "the next segment is preallocated", func() bool { return s.Bytes() >= 2*segmentBytes })
 
 	disk.noSpace.Store(true)
@@ -200,13 +200,13 @@ func TestAFullDiskRefusesAndRecovers(t *testing.T) {
 		return errors.Is(s.Healthy(), syscall.ENOSPC)
 	})
 
-	durable(t, s, denial(1))
+	appendDurably(t, s, denial(1))
 	disk.noSpace.Store(false)
 	eventually(t, "the spool has free space again", func() bool { return s.Healthy() == nil })
-	durable(t, s, decision(1))
+	appendDurably(t, s, decision(1))
 }
 
-func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
+func TestFullSpoolReservesSpaceForLeaderRecords(t *testing.T) {
 	t.Parallel()
 	for name, fullDisk := range map[string]bool{"at the spool's limit": false, "on a full disk": true} {
 		t.Run(name, func(t *testing.T) {
@@ -217,7 +217,7 @@ func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
 			if !fullDisk {
 				cfg.MaxBytes = 2 * segmentBytes
 			}
-			s, _ := running(t, cfg)
+			s, _ := startSpool(t, cfg)
 			eventually(t, "the next segment is preallocated", func() bool { return s.Bytes() >= 2*segmentBytes })
 
 			disk.noSpace.Store(fullDisk)
@@ -226,27 +226,27 @@ func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
 				return !fullDisk || errors.Is(s.Healthy(), syscall.ENOSPC)
 			})
 
-			of := func(kind audit.Kind, by, name, value string) func(int) *audit.Record {
+			recordOf := func(kind audit.Kind, by, name, value string) func(int) *audit.Record {
 				return func(int) *audit.Record {
 					return &audit.Record{Kind: kind, Actor: audit.Actor{Subject: by}, Detail: map[string]string{name: value}}
 				}
 			}
-			for _, flood := range []func(int) *audit.Record{denial, of(audit.KindJoin, "key/k", "decision", "refused"),
-				of(audit.KindRevocation, "node/px", "action", "revoke.session")} {
+			for _, flood := range []func(int) *audit.Record{denial, recordOf(audit.KindJoin, "key/k", "decision", "refused"),
+				recordOf(audit.KindRevocation, "node/px", "action", "revoke.session")} {
 				_ = fill(t, s, flood)
 			}
 
-			save := of(audit.KindAdmin, "admin/ana", "action", "snapshot.save")
+			save := recordOf(audit.KindAdmin, "admin/ana", "action", "snapshot.save")
 			for i := range 20 {
 				if err := s.Admits(*save(i)); err != nil {
 					t.Fatalf("Admits refused admin record %d, want it to fit in the reserve: %v", i, err)
 				}
-				durable(t, s, save(i))
+				appendDurably(t, s, save(i))
 			}
 
 			_ = fill(t, s, save)
 			// Use a longer record here, because the length of a record varies with its timestamp.
-			if err := s.Admits(*of(audit.KindAdmin, "admin/ana", "action", "snapshot.save, and more")(0)); !fault.Is(err, fault.Exhausted) {
+			if err := s.Admits(*recordOf(audit.KindAdmin, "admin/ana", "action", "snapshot.save, and more")(0)); !fault.Is(err, fault.Exhausted) {
 				t.Errorf("Admits after the reserve is used up: got error %v, want Exhausted", err)
 			}
 

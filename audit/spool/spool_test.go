@@ -31,7 +31,7 @@ func config(dir string) spool.Config {
 }
 
 // startSpool opens a spool and runs it. The stop function shuts it down cleanly.
-func running(t testing.TB, cfg spool.Config) (s *spool.Spool, stop func()) {
+func startSpool(t testing.TB, cfg spool.Config) (s *spool.Spool, stop func()) {
 	t.Helper()
 	s, err := spool.Open(cfg)
 	if err != nil {
@@ -64,7 +64,7 @@ func denial(i int) *audit.Record {
 }
 
 // appendDurably appends a record, waits until it is on disk, and returns its ID.
-func durable(t testing.TB, s *spool.Spool, r *audit.Record) audit.ID {
+func appendDurably(t testing.TB, s *spool.Spool, r *audit.Record) audit.ID {
 	t.Helper()
 	ticket, err := s.Append(r)
 	if err != nil {
@@ -88,7 +88,7 @@ type auditLog struct {
 
 // readUntilProved reads the spool until the run is proved up to size. It fails the test if the records do
 // not match the signed roots.
-func read(
+func readUntilProved(
 	t testing.TB, s *spool.Spool, next map[audit.Run]uint64, run string, size uint64,
 ) map[string]*auditLog {
 	t.Helper()
@@ -159,7 +159,7 @@ func eventually(t testing.TB, what string, ok func() bool) {
 
 func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	// Wait for more space than the records need.
 	eventually(t, "four segments are preallocated", func() bool { return s.Bytes() >= 4*segmentBytes })
 
@@ -184,7 +184,7 @@ func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 	}
 	wg.Wait()
 
-	tr := read(t, s, nil, s.RunName(), 4001)[s.RunName()]
+	tr := readUntilProved(t, s, nil, s.RunName(), 4001)[s.RunName()]
 	if len(tr.records) != 4001 || tr.records[0].Kind != audit.KindRun || len(tr.records[0].Detail) != 1 ||
 		tr.records[0].Detail["version"] == "" {
 		t.Fatalf("got %d records starting with %+v, want 4001 starting with a run record that has only the version",
@@ -208,41 +208,41 @@ func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 
 // A run is never continued after a restart: the directory may be a copy, and another process may have
 // written more of that run.
-func TestEachStartBeginsARunThatNamesTheLast(t *testing.T) {
+func TestRestartBeginsNewRunThatNamesPreviousRun(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	s, stop := running(t, config(dir))
-	id := durable(t, s, decision(1))
+	s, stop := startSpool(t, config(dir))
+	id := appendDurably(t, s, decision(1))
 	stop()
 
-	s, _ = running(t, config(dir))
+	s, _ = startSpool(t, config(dir))
 	if s.RunName() <= id.Run {
 		t.Fatalf("new run = %s, want it to sort after the previous run %s", s.RunName(), id.Run)
 	}
 
-	auditLogs := read(t, s, nil, s.RunName(), 1)
-	was, is := auditLogs[id.Run], auditLogs[s.RunName()]
-	if was.proved != 2 {
-		t.Errorf("the previous run is proved up to %d, want 2", was.proved)
+	auditLogs := readUntilProved(t, s, nil, s.RunName(), 1)
+	previous, current := auditLogs[id.Run], auditLogs[s.RunName()]
+	if previous.proved != 2 {
+		t.Errorf("the previous run is proved up to %d, want 2", previous.proved)
 	}
-	d := is.records[0].Detail
+	d := current.records[0].Detail
 	if d["previous_run"] != id.Run || d["previous_size"] != "2" ||
-		d["previous_root"] != fmt.Sprintf("%x", was.root[:]) {
+		d["previous_root"] != fmt.Sprintf("%x", previous.root[:]) {
 		t.Errorf("detail of the first record = %v, want the previous run's name, size and root", d)
 	}
 }
 
-func TestManyStartsTakeLittleRoom(t *testing.T) {
+func TestManyRestartsUseLittleSpace(t *testing.T) {
 	t.Parallel()
 	cfg := config(t.TempDir())
 	cfg.MaxBytes = 3 * cfg.SegmentBytes
 	for i := range 20 {
-		s, stop := running(t, cfg)
-		durable(t, s, decision(i))
+		s, stop := startSpool(t, cfg)
+		appendDurably(t, s, decision(i))
 		stop()
 	}
 
-	s, _ := running(t, cfg)
+	s, _ := startSpool(t, cfg)
 	if got := s.Fullness(); s.Depth() < 40 || got > 0.1 {
 		t.Errorf("depth = %d, fullness = %.2f; want at least 40 records in at most 0.10 of the space", s.Depth(), got)
 	}
@@ -252,12 +252,12 @@ func TestManyStartsTakeLittleRoom(t *testing.T) {
 // the other process's records.
 func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	var ids []audit.ID
 	for i := range 5 {
 		r := decision(i)
 		r.SetContent([]byte(r.Path))
-		ids = append(ids, durable(t, s, r))
+		ids = append(ids, appendDurably(t, s, r))
 	}
 
 	run, err := audit.ParseRun(ids[0].Run)
@@ -271,7 +271,7 @@ func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 		t.Fatalf("new run = %s, want it to sort after the old run %s", s.RunName(), ids[0].Run)
 	}
 
-	auditLogs := read(t, s, nil, s.RunName(), 4)
+	auditLogs := readUntilProved(t, s, nil, s.RunName(), 4)
 	if auditLogs[ids[0].Run] != nil {
 		t.Error("the reader still returns the old run, want only the new one")
 	}
@@ -287,7 +287,7 @@ func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 	}
 }
 
-func TestATornEndIsCutOffAndProved(t *testing.T) {
+func TestTornSegmentEndIsTruncatedAndRestIsProved(t *testing.T) {
 	t.Parallel()
 	for name, tear := range map[string]func(data []byte, end int) []byte{
 		"half a frame": func(d []byte, end int) []byte { return append(d[:end:end], d[0:40]...) },
@@ -300,10 +300,10 @@ func TestATornEndIsCutOffAndProved(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
-			s, stop := running(t, config(dir))
+			s, stop := startSpool(t, config(dir))
 			run := s.RunName()
 			for i := range 10 {
-				durable(t, s, decision(i))
+				appendDurably(t, s, decision(i))
 			}
 			stop()
 
@@ -329,12 +329,12 @@ func TestATornEndIsCutOffAndProved(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			s, _ = running(t, config(dir))
+			s, _ = startSpool(t, config(dir))
 			want := uint64(11)
 			if strings.Contains(name, "last one") {
 				want = 10
 			}
-			if got := read(t, s, nil, s.RunName(), 1)[run]; got.proved != want || uint64(len(got.records)) != want {
+			if got := readUntilProved(t, s, nil, s.RunName(), 1)[run]; got.proved != want || uint64(len(got.records)) != want {
 				t.Errorf("recovered %d records with %d proved, want %d of each", len(got.records), got.proved, want)
 			}
 			if s.Depth() < want {
@@ -353,10 +353,10 @@ func segments(t testing.TB, dir string) []string {
 	return names
 }
 
-func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
+func TestDamagedSegmentIsReportedAsCountedGap(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	s, stop := running(t, config(dir))
+	s, stop := startSpool(t, config(dir))
 
 	var last audit.ID
 	for last.Seq < 8000 {
@@ -379,9 +379,9 @@ func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
 	}
 	f.Close()
 
-	s, _ = running(t, config(dir))
-	durable(t, s, decision(2))
-	auditLogs := read(t, s, nil, s.RunName(), 3) // the run record, the decision and the gap record
+	s, _ = startSpool(t, config(dir))
+	appendDurably(t, s, decision(2))
+	auditLogs := readUntilProved(t, s, nil, s.RunName(), 3) // the run record, the decision and the gap record
 
 	var lost uint64
 	for _, r := range auditLogs[s.RunName()].records {
@@ -397,19 +397,19 @@ func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
 	}
 }
 
-func TestASecondProcessIsRefused(t *testing.T) {
+func TestOpenRejectsSpoolThatIsAlreadyOpen(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	running(t, config(dir))
+	startSpool(t, config(dir))
 	if _, err := spool.Open(config(dir)); !fault.Is(err, fault.Conflict) {
 		t.Errorf("second Open: got error %v, want Conflict", err)
 	}
 }
 
-func TestAnotherNodesDirectoryIsRefused(t *testing.T) {
+func TestOpenRejectsSpoolOfAnotherNode(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	_, stop := running(t, config(dir))
+	_, stop := startSpool(t, config(dir))
 	stop()
 
 	other := config(dir)
@@ -419,7 +419,7 @@ func TestAnotherNodesDirectoryIsRefused(t *testing.T) {
 	}
 }
 
-func TestConfigReportsAllThatIsWrong(t *testing.T) {
+func TestValidateReportsAllInvalidFields(t *testing.T) {
 	t.Parallel()
 	err := spool.Config{SegmentBytes: 1, MaxBytes: 1, Reserve: 99}.Validate()
 	for _, field := range []string{"dir", "node", "mesh", "signer", "segment_bytes", "reserve"} {

@@ -31,7 +31,7 @@ func (f countedFile) Sync() error {
 }
 
 // These tests use a fake clock, which advances only while all goroutines are blocked.
-func TestWhenTheDiskIsSynced(t *testing.T) {
+func TestSpoolSyncTiming(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]func(t *testing.T, s *spool.Spool, disk *countingDisk){
 		"a record that nobody waits for: within 25 ms": func(t *testing.T, s *spool.Spool, disk *countingDisk) {
@@ -56,7 +56,7 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 		"one request after another: at once": func(t *testing.T, s *spool.Spool, disk *countingDisk) {
 			before, start := disk.syncs.Load(), time.Now()
 			for i := range 10 {
-				durable(t, s, decision(i))
+				appendDurably(t, s, decision(i))
 			}
 			if n, took := disk.syncs.Load()-before, time.Since(start); n != 10 || took != 0 {
 				t.Errorf("10 sequential requests caused %d syncs in %s, want 10 without delay", n, took)
@@ -64,7 +64,7 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 		},
 		"fewer requests than before: 1 ms later": func(t *testing.T, s *spool.Spool, disk *countingDisk) {
 			var waiting sync.WaitGroup
-			wait := func(i int) { waiting.Go(func() { durable(t, s, decision(i)) }) }
+			wait := func(i int) { waiting.Go(func() { appendDurably(t, s, decision(i)) }) }
 
 			disk.hold = make(chan struct{})
 			wait(0)
@@ -78,7 +78,7 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 
 			for _, want := range []time.Duration{time.Millisecond, 0} {
 				start := time.Now()
-				durable(t, s, decision(4))
+				appendDurably(t, s, decision(4))
 				if took := time.Since(start); took != want {
 					t.Errorf("one request took %s, want %s", took, want)
 				}
@@ -93,7 +93,7 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 					f, err := os.OpenFile(path, flag, 0o600)
 					return countedFile{f, disk}, err
 				}
-				s, stop := running(t, cfg)
+				s, stop := startSpool(t, cfg)
 				defer stop()
 				time.Sleep(100 * time.Millisecond) // until all segments are prepared
 				synctest.Wait()

@@ -32,7 +32,7 @@ import (
 // TestOlderTLSAndOtherProtocolsAreRefused cover further attacks.
 
 // signedJoin returns a join request with the signatures that a joining node makes for the given connection.
-func (mesh *testMesh) signed(r enroll.Request, conn *peer.Conn) *iapmeshv1.JoinRequest {
+func (mesh *testMesh) signedJoin(r enroll.Request, conn *peer.Conn) *iapmeshv1.JoinRequest {
 	mesh.t.Helper()
 	csr, err := keyring.NewCSR(r.NodeKey)
 	must.Do(mesh.t, err)
@@ -44,7 +44,7 @@ func (mesh *testMesh) signed(r enroll.Request, conn *peer.Conn) *iapmeshv1.JoinR
 	must.Do(mesh.t, err)
 
 	req := &iapmeshv1.JoinRequest{Body: body}
-	ekm := exported(mesh.t, conn)
+	ekm := keyingMaterial(mesh.t, conn)
 	for signer, s := range map[keyring.JoinSigner]struct {
 		key  ed25519.PrivateKey
 		into *[]byte
@@ -59,7 +59,7 @@ func (mesh *testMesh) signed(r enroll.Request, conn *peer.Conn) *iapmeshv1.JoinR
 	return req
 }
 
-func exported(t testing.TB, conn *peer.Conn) [32]byte {
+func keyingMaterial(t testing.TB, conn *peer.Conn) [32]byte {
 	t.Helper()
 	state := conn.ConnectionState()
 	ekm, err := state.ExportKeyingMaterial(enroll.ExporterLabel, nil, 32)
@@ -68,32 +68,32 @@ func exported(t testing.TB, conn *peer.Conn) [32]byte {
 }
 
 // joinConn is a single connection on which a test can send several join requests.
-type line struct {
+type joinConn struct {
 	*peer.Conn
 	client iapmeshv1.EnrollServiceClient
 }
 
-func (mesh *testMesh) dial(addr string) *line {
+func (mesh *testMesh) dial(addr string) *joinConn {
 	mesh.t.Helper()
 	return mesh.dialFrom(addr, "127.0.0.1")
 }
 
 // dialFrom is like dial, but connects from the given loopback address.
-func (mesh *testMesh) dialFrom(addr, source string) *line {
+func (mesh *testMesh) dialFrom(addr, source string) *joinConn {
 	mesh.t.Helper()
 	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(source)}}
-	conn, err := (peer.Pinned{Pin: mesh.secret.Pin(), NetDial: d.DialContext}).Dial(soon(mesh.t), addr)
+	conn, err := (peer.Pinned{Pin: mesh.secret.Pin(), NetDial: d.DialContext}).Dial(timeoutContext(mesh.t), addr)
 	must.Do(mesh.t, err)
 	client, err := grpc.NewClient("passthrough:///x", conn.DialOptions()...)
 	must.Do(mesh.t, err)
 	mesh.t.Cleanup(func() { client.Close() })
 	client.Connect() // the server closes a connection that stays silent for joinTimeout
-	return &line{conn, iapmeshv1.NewEnrollServiceClient(client)}
+	return &joinConn{conn, iapmeshv1.NewEnrollServiceClient(client)}
 }
 
-func (l *line) join(t testing.TB, req *iapmeshv1.JoinRequest) error {
+func (l *joinConn) join(t testing.TB, req *iapmeshv1.JoinRequest) error {
 	t.Helper()
-	_, err := l.client.Join(soon(t), req)
+	_, err := l.client.Join(timeoutContext(t), req)
 	return fault.FromStatus(err)
 }
 
@@ -112,14 +112,14 @@ func TestManInTheMiddleGetsNoUsableSignature(t *testing.T) {
 	}
 
 	plain := mesh.serve(mesh.certificate(false), relay)
-	if _, err := enroll.Join(within(t, 300*time.Millisecond), mesh.request(plain)); err == nil ||
+	if _, err := enroll.Join(contextWithTimeout(t, 300*time.Millisecond), mesh.request(plain)); err == nil ||
 		passed.Load() != 0 {
 		t.Errorf("Join through an ordinary node: error %v, %d requests relayed; want an error and none relayed",
 			err, passed.Load())
 	}
 
 	stolen := mesh.serve(mesh.certificate(true), relay)
-	if _, err := enroll.Join(soon(t), mesh.request(stolen)); !fault.Is(err, fault.Unauthenticated) ||
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(stolen)); !fault.Is(err, fault.Unauthenticated) ||
 		!strings.Contains(err.Error(), "terminates TLS in between") {
 		t.Errorf("Join through a stolen control node certificate: got error %v, want Unauthenticated with a hint about TLS termination",
 			err)
@@ -129,7 +129,7 @@ func TestManInTheMiddleGetsNoUsableSignature(t *testing.T) {
 	}
 }
 
-func within(t testing.TB, d time.Duration) context.Context {
+func contextWithTimeout(t testing.TB, d time.Duration) context.Context {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), d)
 	t.Cleanup(cancel)
@@ -139,17 +139,17 @@ func within(t testing.TB, d time.Duration) context.Context {
 // A repeated request is answered again on its original connection, and refused on any other, even from the
 // same joining node. Two joining nodes each get their own node record, in whichever order their requests
 // arrive.
-func TestReplayedAndReorderedMessages(t *testing.T) {
+func TestJoinReplayIsAcceptedOnlyOnOriginalConnection(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
 	a, b := mesh.request(addr), mesh.request(addr)
 	first, second, third := mesh.dial(addr), mesh.dial(addr), mesh.dial(addr)
-	ra, rb := mesh.signed(a, first.Conn), mesh.signed(b, second.Conn)
+	ra, rb := mesh.signedJoin(a, first.Conn), mesh.signedJoin(b, second.Conn)
 
 	for _, step := range []struct {
 		name string
-		conn *line
+		conn *joinConn
 		req  *iapmeshv1.JoinRequest
 		want fault.Kind // 0 if the join is admitted
 	}{
@@ -194,9 +194,9 @@ func TestSignaturesAreDomainSeparated(t *testing.T) {
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
 	r := mesh.request(addr)
 	conn := mesh.dial(addr)
-	good := mesh.signed(r, conn.Conn)
+	good := mesh.signedJoin(r, conn.Conn)
 
-	digest := keyring.JoinDigest(exported(t, conn.Conn), good.Body)
+	digest := keyring.JoinDigest(keyingMaterial(t, conn.Conn), good.Body)
 	csr, err := keyring.ParseCSR(mustCSR(t, r.NodeKey))
 	must.Do(t, err)
 	context13 := append([]byte(strings.Repeat(" ", 64)+"TLS 1.3, client CertificateVerify\x00"), digest[:]...)
@@ -213,7 +213,7 @@ func TestSignaturesAreDomainSeparated(t *testing.T) {
 		"a request for a certificate": csr.Signature,
 		"a session token": ed25519.Sign(r.NodeKey,
 			append([]byte("eyJhbGciOiJFZERTQSJ9."), digest[:]...)),
-		"the same, as Ed25519ctx":      mustCtx(t, r.NodeKey, digest[:]),
+		"the same, as Ed25519ctx":      mustSignEd25519ctx(t, r.NodeKey, digest[:]),
 		"the provisioning key's place": good.ProvisioningSignature,
 		"the session key's place":      good.SessionSignature,
 	}
@@ -248,7 +248,7 @@ func mustCSR(t testing.TB, key ed25519.PrivateKey) []byte {
 	return der
 }
 
-func mustCtx(t testing.TB, key ed25519.PrivateKey, message []byte) []byte {
+func mustSignEd25519ctx(t testing.TB, key ed25519.PrivateKey, message []byte) []byte {
 	t.Helper()
 	sig, err := key.Sign(nil, append([]byte("iapmesh/join/v1/node"), message...),
 		&ed25519.Options{Context: "iapmesh"})
@@ -259,22 +259,22 @@ func mustCtx(t testing.TB, key ed25519.PrivateKey, message []byte) []byte {
 // Attackers hold 10,000 connections open at every stage of the handshake, from 200 addresses. Legitimate
 // joins must still succeed. The test is not parallel, because joins in other tests would miss their
 // 15-second timeout.
-func TestTenThousandHalfOpenJoins(t *testing.T) {
+func TestJoinSucceedsDespiteTenThousandHalfOpenConnections(t *testing.T) {
 	tier.Long(t)
 
-	const strangers, sources = 10_000, 200
+	const connections, sources = 10_000, 200
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
 	hello := clientHello(t)
 
 	flood, stop := context.WithCancel(t.Context())
 	var opened, failed atomic.Int64
-	var membership sync.WaitGroup
+	var attackers sync.WaitGroup
 	for source := range sources {
-		membership.Go(func() {
+		attackers.Go(func() {
 			from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 1, byte(source>>8), byte(source))},
 				Timeout: patience}
-			for i := range strangers / sources {
+			for i := range connections / sources {
 				// Do not outrun the server: a dial takes many seconds once the kernel's accept queue is full.
 				for opened.Load()-mesh.accepted.Load() > sources && flood.Err() == nil {
 					<-time.After(time.Millisecond)
@@ -302,11 +302,11 @@ func TestTenThousandHalfOpenJoins(t *testing.T) {
 
 	for i := range 10 {
 		began := time.Now()
-		if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
+		if _, err := enroll.Join(timeoutContext(t), mesh.request(addr)); err != nil {
 			t.Errorf("join %d failed with %d half-open connections: %v", i, opened.Load(), err)
 		}
 		t.Logf("join %d with %d half-open connections took %v", i, opened.Load(), time.Since(began).Round(time.Millisecond))
-		for opened.Load()+failed.Load() < int64(i+1)*strangers/10 && flood.Err() == nil {
+		for opened.Load()+failed.Load() < int64(i+1)*connections/10 && flood.Err() == nil {
 			select {
 			case <-time.After(5 * time.Millisecond):
 			case <-t.Context().Done():
@@ -315,11 +315,11 @@ func TestTenThousandHalfOpenJoins(t *testing.T) {
 		}
 	}
 
-	if opened.Load() < strangers*9/10 {
-		t.Errorf("opened %d of %d connections, want at least 90%% for a meaningful flood", opened.Load(), strangers)
+	if opened.Load() < connections*9/10 {
+		t.Errorf("opened %d of %d connections, want at least 90%% for a meaningful flood", opened.Load(), connections)
 	}
 	stop()
-	membership.Wait()
+	attackers.Wait()
 }
 
 // clientHello returns the first TLS record that a real client sends.
@@ -376,7 +376,7 @@ func FuzzFrames(f *testing.F) {
 		}
 		_, _ = conn.Write(frames)
 		if n++; n <= 8 || n%256 == 0 { // after every seed, and then only occasionally, because a join costs more than the frames
-			if err := mesh.joinsStill(ctx, t, addr); err != nil {
+			if err := mesh.joinNewNode(ctx, t, addr); err != nil {
 				t.Fatalf("join failed after %d bytes of fuzzed frames: %v", len(frames), err)
 			}
 		}
@@ -385,7 +385,7 @@ func FuzzFrames(f *testing.F) {
 
 // joinNewNode joins a new node from its own source address, so that the fuzzed frames and earlier joins do
 // not count against its rate limit.
-func (mesh *testMesh) joinsStill(ctx context.Context, t testing.TB, addr string) error {
+func (mesh *testMesh) joinNewNode(ctx context.Context, t testing.TB, addr string) error {
 	t.Helper()
 	r := mesh.requestOf(t, addr)
 	r.Pinned = func(pin [32]byte) peer.Pinned {

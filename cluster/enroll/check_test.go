@@ -18,19 +18,19 @@ import (
 )
 
 // dialRecorder records the addresses that a control node tries to dial. It makes no connection.
-type dialed struct {
+type dialRecorder struct {
 	mu sync.Mutex
 	to []string
 }
 
-func (d *dialed) dial(_ context.Context, network, addr string) (net.Conn, error) {
+func (d *dialRecorder) dial(_ context.Context, network, addr string) (net.Conn, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.to = append(d.to, network+" "+addr)
 	return nil, errors.New("the secret of the network")
 }
 
-func (d *dialed) take() (to []string) {
+func (d *dialRecorder) take() (to []string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	to, d.to = d.to, nil
@@ -45,9 +45,9 @@ func admitUnlessNamedRefused(_ context.Context, body *iapmeshv1.CheckJoinBody, _
 	return &iapmeshv1.CheckJoinResponse{}, nil
 }
 
-func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
+func TestDryRunConnectsOnlyToCallerAddress(t *testing.T) {
 	t.Parallel()
-	mesh, network := newTestMesh(t), &dialed{}
+	mesh, network := newTestMesh(t), &dialRecorder{}
 	mesh.checks = &enroll.Checks{Decide: admitUnlessNamedRefused, NetDial: network.dial,
 		LookupHost: func(_ context.Context, host string) ([]string, error) {
 			found := map[string][]string{"other.test": {"192.0.2.1"}, "both.test": {"192.0.2.1", "127.0.0.1"}}[host]
@@ -72,7 +72,7 @@ func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
 		"192.0.2.1:7": {notChecked, nil}, "other.test:7": {notChecked, nil},
 		"none.test:7": {finding, nil}, "127.0.0.1": {finding, nil}, "127.0.0.1:65543": {finding, nil},
 	} {
-		checked, err := holder.Check(soon(t), body("", address), patience)
+		checked, err := holder.Check(timeoutContext(t), body("", address), patience)
 		must.Do(t, err)
 		if got := network.take(); !slices.Equal(got, want.dials) || len(checked.Ports) != 3 {
 			t.Errorf("address %s: dialed %q, want %q; port results = %v, want 3", address, got, want.dials, checked.Ports)
@@ -89,10 +89,10 @@ func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
 	var err error
 	stranger.Secret, err = keyring.GenerateKey(mesh.secret.Pin(), nil)
 	must.Do(t, err)
-	if _, err := stranger.Check(soon(t), body("", "127.0.0.1:7"), patience); !fault.Is(err, fault.Unauthenticated) {
+	if _, err := stranger.Check(timeoutContext(t), body("", "127.0.0.1:7"), patience); !fault.Is(err, fault.Unauthenticated) {
 		t.Errorf("Check with an unknown key: got error %v, want Unauthenticated", err)
 	}
-	if _, err := holder.Check(soon(t), body("refused", "127.0.0.1:7"), patience); !fault.Is(err, fault.Denied) {
+	if _, err := holder.Check(timeoutContext(t), body("refused", "127.0.0.1:7"), patience); !fault.Is(err, fault.Denied) {
 		t.Errorf("Check for a join that would be refused: got error %v, want Denied", err)
 	}
 	if got := network.take(); got != nil || mesh.attempts.Load() != 0 {
@@ -123,7 +123,7 @@ func TestPortCheckPassesOnlyIfCallerResponds(t *testing.T) {
 	}
 
 	for sent, want := range map[string]bool{string(nonce): true, "of another machine"[:16]: false} {
-		checked, err := r.Check(soon(t), &iapmeshv1.CheckJoinBody{GossipAddress: address, Nonce: []byte(sent)}, patience)
+		checked, err := r.Check(timeoutContext(t), &iapmeshv1.CheckJoinBody{GossipAddress: address, Nonce: []byte(sent)}, patience)
 		must.Do(t, err)
 		if len(checked.Ports) != 2 || checked.SourceAddress != "127.0.0.1" || checked.Local.String() != "127.0.0.1" {
 			t.Fatalf("Check = %v from local address %v, want 2 port results and 127.0.0.1 as both source and local address",
@@ -137,11 +137,11 @@ func TestPortCheckPassesOnlyIfCallerResponds(t *testing.T) {
 	}
 }
 
-func TestAnOlderControlNodeHasNoDryRun(t *testing.T) {
+func TestDryRunAgainstOlderControlNodeAdvisesUpgrade(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	r := mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))
-	if _, err := r.Check(soon(t), &iapmeshv1.CheckJoinBody{}, 0); err == nil ||
+	if _, err := r.Check(timeoutContext(t), &iapmeshv1.CheckJoinBody{}, 0); err == nil ||
 		!strings.Contains(err.Error(), "upgrade it") || mesh.attempts.Load() != 0 {
 		t.Errorf("Check: got error %v and %d join attempts, want advice to upgrade and no attempts",
 			err, mesh.attempts.Load())

@@ -27,12 +27,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestJoin(t *testing.T) {
+func TestJoinEnrollsNode(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	r := mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))
 
-	e, err := enroll.Join(soon(t), r)
+	e, err := enroll.Join(timeoutContext(t), r)
 	must.Do(t, err)
 	if e.NodeID != keyring.NodeID(r.NodeKey.Public().(ed25519.PublicKey)) || e.MeshID != "m-1" ||
 		e.Revision.Index != 7 || len(e.Bundle) != 1 ||
@@ -74,7 +74,7 @@ func TestJoinerTrustsOnlyPinnedControlNodes(t *testing.T) {
 				t.Error("an untrusted server received the join request, want none sent")
 				return nil, errors.New("no")
 			})
-			if _, err := enroll.Join(soon(t), mesh.request(addr)); !fault.Is(err, fault.Unauthenticated) ||
+			if _, err := enroll.Join(timeoutContext(t), mesh.request(addr)); !fault.Is(err, fault.Unauthenticated) ||
 				!strings.Contains(err.Error(), tc.wantText) {
 				t.Errorf("Join: got error %v, want Unauthenticated with %q", err, tc.wantText)
 			}
@@ -94,7 +94,7 @@ func TestNonControlNodeOnlyRedirects(t *testing.T) {
 
 	control := mesh.serve(mesh.certificate(true), mesh.admit)
 	plain := mesh.serve(mesh.certificate(false), asked, &iapmeshv1.ControlNode{Address: control})
-	if _, err := enroll.Join(soon(t), mesh.request(plain)); err != nil {
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(plain)); err != nil {
 		t.Errorf("Join redirected by an ordinary node failed: %v", err)
 	}
 
@@ -102,7 +102,7 @@ func TestNonControlNodeOnlyRedirects(t *testing.T) {
 	other := newTestMesh(t)
 	liar := mesh.serve(mesh.certificate(false), asked,
 		&iapmeshv1.ControlNode{Address: other.serve(other.certificate(true), asked)})
-	if _, err := enroll.Join(soon(t), mesh.request(liar)); !fault.Is(err, fault.Unauthenticated) {
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(liar)); !fault.Is(err, fault.Unauthenticated) {
 		t.Errorf("Join redirected to another mesh: got error %v, want Unauthenticated", err)
 	}
 }
@@ -120,7 +120,7 @@ func TestSignaturesAreBoundToConnection(t *testing.T) {
 			stolen = a.Join
 			return nil, fault.New(fault.Denied, "thank you")
 		})
-	if _, err := enroll.Join(soon(t), mesh.request(thief)); !fault.Is(err, fault.Denied) {
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(thief)); !fault.Is(err, fault.Denied) {
 		t.Fatalf("Join at the attacker: got error %v, want its Denied response", err)
 	}
 
@@ -135,7 +135,7 @@ func TestSignaturesAreBoundToConnection(t *testing.T) {
 // call sends the join request unchanged on a new connection.
 func (mesh *testMesh) call(t *testing.T, addr string, req *iapmeshv1.JoinRequest) error {
 	t.Helper()
-	conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(soon(t), addr)
+	conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(timeoutContext(t), addr)
 	must.Do(t, err)
 	defer conn.Close()
 	return mesh.callOver(t, conn, req)
@@ -146,7 +146,7 @@ func (mesh *testMesh) callOver(t *testing.T, conn *peer.Conn, req *iapmeshv1.Joi
 	client, err := grpc.NewClient("passthrough:///x", conn.DialOptions()...)
 	must.Do(t, err)
 	defer client.Close()
-	_, err = iapmeshv1.NewEnrollServiceClient(client).Join(soon(t), req)
+	_, err = iapmeshv1.NewEnrollServiceClient(client).Join(timeoutContext(t), req)
 	return fault.FromStatus(err)
 }
 
@@ -181,7 +181,7 @@ func TestSignaturesCoverEntireRequest(t *testing.T) {
 		},
 	} {
 		r := mesh.request(addr)
-		conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(soon(t), addr)
+		conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(timeoutContext(t), addr)
 		must.Do(t, err)
 		csr, err := keyring.NewCSR(r.NodeKey)
 		must.Do(t, err)
@@ -227,14 +227,14 @@ func TestRequestIsRetriedAfterLostResponse(t *testing.T) {
 		return a, err
 	}
 
-	e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
+	e, err := enroll.Join(timeoutContext(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
 	must.Do(t, err)
 	if len(mesh.nodes) != 1 || e.NodeID == "" || mesh.attempts.Load() != 3 {
 		t.Errorf("admitted nodes = %v after %d attempts, want one node after 3", mesh.nodes, mesh.attempts.Load())
 	}
 }
 
-func TestARefusalIsFinal(t *testing.T) {
+func TestJoinDoesNotRetryAfterRefusal(t *testing.T) {
 	t.Parallel()
 	for _, kind := range fault.Kinds() {
 		if kind == fault.Unavailable {
@@ -245,7 +245,7 @@ func TestARefusalIsFinal(t *testing.T) {
 			return nil, fault.New(kind, "no")
 		}
 
-		if _, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); !fault.Is(err, kind) ||
+		if _, err := enroll.Join(timeoutContext(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); !fault.Is(err, kind) ||
 			mesh.attempts.Load() != 1 {
 			t.Errorf("refusal of kind %v: got error %v after %d attempts, want the same kind after 1",
 				kind, err, mesh.attempts.Load())
@@ -265,7 +265,7 @@ func TestCrossCertificatesAreNotRoots(t *testing.T) {
 		return a, err
 	}
 
-	e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
+	e, err := enroll.Join(timeoutContext(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
 	must.Do(t, err)
 	if len(e.Bundle) != 2 || !e.Bundle[0].Equal(mesh.authority.Certificate) ||
 		!e.Bundle[1].Equal(next.authority.Certificate) || len(e.Certificate.Certificate) != 4 {
@@ -310,7 +310,7 @@ func TestInvalidResponseIsRejected(t *testing.T) {
 			return a, err
 		}
 
-		if e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); err == nil {
+		if e, err := enroll.Join(timeoutContext(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); err == nil {
 			t.Errorf("%s: Join accepted the response as %+v, want an error", name, e)
 		}
 	}
@@ -396,7 +396,7 @@ func TestStalledJoinersDoNotBlockOthers(t *testing.T) {
 	}
 	stalled.Wait()
 
-	if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(addr)); err != nil {
 		t.Errorf("legitimate join during the stalled connections failed: %v", err)
 	}
 }
@@ -408,17 +408,17 @@ func TestFloodIsRateLimited(t *testing.T) {
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
 
-	refused, line := false, mesh.dial(addr)
+	refused, conn := false, mesh.dial(addr)
 	// Requests without a pause exceed the limit of two per second, even on a slow machine.
 	for deadline := time.Now().Add(patience); !refused && time.Now().Before(deadline); {
-		err := line.join(t, &iapmeshv1.JoinRequest{Body: []byte{0x08, 0x01}})
+		err := conn.join(t, &iapmeshv1.JoinRequest{Body: []byte{0x08, 0x01}})
 		refused = fault.Is(err, fault.Unavailable) && strings.Contains(err.Error(), "too many attempts")
 	}
 	if !refused {
 		t.Errorf("%d attempts without a pause were not rate limited, want \"too many attempts\"", mesh.attempts.Load())
 	}
 
-	if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(addr)); err != nil {
 		t.Errorf("Join that waits for the rate limit failed: %v", err)
 	}
 }
@@ -437,7 +437,7 @@ func TestFloodWithKeyIDDoesNotLockOutKeyHolder(t *testing.T) {
 		}
 	}
 
-	if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(addr)); err != nil {
 		t.Errorf("Join by the key's holder after the flood failed: %v", err)
 	}
 }

@@ -138,12 +138,12 @@ func (mesh *testMesh) decide(a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResp
 }
 
 // countingListener counts the connections that it accepts.
-type counting struct {
+type countingListener struct {
 	net.Listener
 	accepted *atomic.Int64
 }
 
-func (l counting) Accept() (net.Conn, error) {
+func (l countingListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
 	if err == nil {
 		l.accepted.Add(1)
@@ -159,7 +159,7 @@ func (mesh *testMesh) serve(cert *tls.Certificate, admit enroll.Admit, locate ..
 	must.Do(mesh.t, err)
 	id, err := peer.NewIdentity(cert)
 	must.Do(mesh.t, err)
-	port, err := peer.NewPort(peer.Config{Listener: counting{l, &mesh.accepted}, Identity: id, Trust: mesh,
+	port, err := peer.NewPort(peer.Config{Listener: countingListener{l, &mesh.accepted}, Identity: id, Trust: mesh,
 		HandshakeTimeout: patience, AnonymousLifetime: time.Hour})
 	must.Do(mesh.t, err)
 	joins, err := port.Listen(peer.ProtoJoin, peer.Nobody)
@@ -225,7 +225,7 @@ func newKey(t testing.TB) ed25519.PrivateKey {
 	return k
 }
 
-func soon(t testing.TB) context.Context {
+func timeoutContext(t testing.TB) context.Context {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	t.Cleanup(cancel)

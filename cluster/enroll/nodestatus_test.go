@@ -21,17 +21,17 @@ import (
 )
 
 // membershipServer is a control node that knows a single node, which is revoked.
-type memberships struct {
+type membershipServer struct {
 	*testMesh
-	addr string
-	key  ed25519.PrivateKey
-	id   string
-	told atomic.Int64 // number of accepted ReportDenials calls
+	addr          string
+	key           ed25519.PrivateKey
+	id            string
+	denialReports atomic.Int64 // number of accepted ReportDenials calls
 }
 
-func newMemberships(t testing.TB, control bool) *memberships {
+func newMembershipServer(t testing.TB, control bool) *membershipServer {
 	t.Helper()
-	s := &memberships{testMesh: newTestMesh(t), key: newKey(t)}
+	s := &membershipServer{testMesh: newTestMesh(t), key: newKey(t)}
 	pub := s.key.Public().(ed25519.PublicKey)
 	s.id = keyring.NodeID(pub)
 
@@ -59,7 +59,7 @@ func newMemberships(t testing.TB, control bool) *memberships {
 	return s
 }
 
-func (s *memberships) find(node string) *iapmeshv1.Node {
+func (s *membershipServer) find(node string) *iapmeshv1.Node {
 	if node != s.id {
 		return nil
 	}
@@ -67,19 +67,19 @@ func (s *memberships) find(node string) *iapmeshv1.Node {
 		State: iapmeshv1.NodeState_NODE_STATE_REVOKED, Reason: "stolen"}
 }
 
-func (s *memberships) ask(
+func (s *membershipServer) ask(
 	t *testing.T, node string, key ed25519.PrivateKey,
 ) (*iapmeshv1.MembershipStatusResponse, error) {
 	t.Helper()
-	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
+	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(timeoutContext(t), s.addr)
 	must.Do(t, err)
 	defer conn.Close()
-	return enroll.MembershipStatus(soon(t), conn, node, key)
+	return enroll.MembershipStatus(timeoutContext(t), conn, node, key)
 }
 
 func TestMembershipStatusRequiresNodeKey(t *testing.T) {
 	t.Parallel()
-	s := newMemberships(t, true)
+	s := newMembershipServer(t, true)
 	resp, err := s.ask(t, s.id, s.key)
 	if err != nil || resp.State != iapmeshv1.NodeState_NODE_STATE_REVOKED || resp.Reason != "stolen" {
 		t.Errorf("MembershipStatus = %v, %v; want state REVOKED with the reason \"stolen\"", resp, err)
@@ -97,7 +97,7 @@ func TestMembershipStatusRequiresNodeKey(t *testing.T) {
 		}
 	}
 
-	plain := newMemberships(t, false)
+	plain := newMembershipServer(t, false)
 	if _, err := plain.ask(t, plain.id, plain.key); !fault.Is(err, fault.Denied) {
 		t.Errorf("MembershipStatus at a node that is not a control node: got error %v, want Denied", err)
 	}
@@ -105,18 +105,18 @@ func TestMembershipStatusRequiresNodeKey(t *testing.T) {
 
 func TestMembershipStatusIsServedUnderOldName(t *testing.T) {
 	t.Parallel()
-	s := newMemberships(t, true)
-	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
+	s := newMembershipServer(t, true)
+	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(timeoutContext(t), s.addr)
 	must.Do(t, err)
 
 	req := &iapmeshv1.MembershipStatusRequest{NodeId: s.id,
-		Signature: ed25519.Sign(s.key, keyring.MembershipMessage(exported(t, conn), s.id))}
+		Signature: ed25519.Sign(s.key, keyring.MembershipMessage(keyingMaterial(t, conn), s.id))}
 	client, err := grpc.NewClient("passthrough:///x", conn.DialOptions()...)
 	must.Do(t, err)
 	defer client.Close()
 
 	resp := &iapmeshv1.MembershipStatusResponse{}
-	if err := client.Invoke(soon(t), "/iapmesh.v1.EnrollService/Standing", req, resp); resp.Reason != "stolen" {
+	if err := client.Invoke(timeoutContext(t), "/iapmesh.v1.EnrollService/Standing", req, resp); resp.Reason != "stolen" {
 		t.Errorf("call under the old name Standing = %v, %v; want the reason \"stolen\"", resp, err)
 	}
 }
@@ -124,11 +124,11 @@ func TestMembershipStatusIsServedUnderOldName(t *testing.T) {
 // A signature that was made for one connection must be invalid on another.
 func TestMembershipSignatureIsBoundToConnection(t *testing.T) {
 	t.Parallel()
-	s := newMemberships(t, true)
-	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
+	s := newMembershipServer(t, true)
+	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(timeoutContext(t), s.addr)
 	must.Do(t, err)
 	defer conn.Close()
-	other, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
+	other, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(timeoutContext(t), s.addr)
 	must.Do(t, err)
 	defer other.Close()
 
@@ -156,7 +156,7 @@ func TestMembershipSignatureIsBoundToConnection(t *testing.T) {
 }
 
 func FuzzMembershipStatus(f *testing.F) {
-	s := newMemberships(f, true)
+	s := newMembershipServer(f, true)
 	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(context.Background(), s.addr)
 	must.Do(f, err)
 	f.Cleanup(func() { conn.Close() })

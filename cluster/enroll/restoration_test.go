@@ -18,10 +18,10 @@ import (
 // may be the only node that knows of a revocation.
 func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 	t.Parallel()
-	s := newMemberships(t, true)
+	s := newMembershipServer(t, true)
 	pinned := peer.Pinned{Pin: s.secret.Pin()}
 	const calls = 40 // more than the burst limit for unauthenticated clients
-	tell := func(ctx context.Context, r enroll.Restored, body []byte, sign bool) error {
+	report := func(ctx context.Context, r enroll.Restored, body []byte, sign bool) error {
 		req := &iapmeshv1.ReportDenialsRequest{Body: body, Signature: make([]byte, 64)}
 		if sign {
 			var err error
@@ -35,11 +35,11 @@ func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 	body, err := proto.Marshal(&iapmeshv1.DenialReport{NodeId: s.id, Epoch: 2, Last: true})
 	must.Do(t, err)
 
-	must.Do(t, enroll.AskRestored(soon(t), pinned, s.addr, func(ctx context.Context, r enroll.Restored) error {
+	must.Do(t, enroll.AskRestored(timeoutContext(t), pinned, s.addr, func(ctx context.Context, r enroll.Restored) error {
 		refused := 0
 		// Keep going past calls if the machine was so slow that the rate limit has not applied yet.
 		for i := 0; i < calls || refused == 0 && i < 100*calls; i++ {
-			if err := tell(ctx, r, body, false); fault.Is(err, fault.Unavailable) {
+			if err := report(ctx, r, body, false); fault.Is(err, fault.Unavailable) {
 				refused++
 			} else if !fault.Is(err, fault.Denied) {
 				t.Errorf("unsigned report: got error %v, want Denied or Unavailable", err)
@@ -50,23 +50,23 @@ func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 		}
 
 		for range calls {
-			must.Do(t, tell(ctx, r, body, true))
+			must.Do(t, report(ctx, r, body, true))
 		}
 		return nil
 	}))
 
-	if got := s.told.Load(); got != calls {
+	if got := s.denialReports.Load(); got != calls {
 		t.Errorf("accepted reports = %d, want %d", got, calls)
 	}
 }
 
 // reportDenials verifies and counts a denial report from the known node.
-func (s *memberships) reportDenials(
+func (s *membershipServer) reportDenials(
 	_ context.Context, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
 ) (*iapmeshv1.ReportDenialsResponse, error) {
 	if err := keyring.VerifyDenialReport(s.find(s.id).PublicKey, ekm, req.Body, req.Signature); err != nil {
 		return nil, err
 	}
-	s.told.Add(1)
+	s.denialReports.Add(1)
 	return &iapmeshv1.ReportDenialsResponse{}, nil
 }

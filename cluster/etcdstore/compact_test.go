@@ -18,7 +18,7 @@ import (
 )
 
 // writeLongHistory makes a store the leader, and commits enough revisions that its history counts as long.
-func writesMuch(t *testing.T, cfg etcdstore.Config) (m member, first, last int64) {
+func writeLongHistory(t *testing.T, cfg etcdstore.Config) (m runningStore, first, last int64) {
 	t.Helper()
 	cfg.History = 2
 	m = open(t, cfg)
@@ -43,7 +43,7 @@ func isCompacted(t *testing.T, etcd *clientv3.Client, revision int64) bool {
 // credentials to cfg.
 func withUser(t *testing.T, addr string, cfg etcdstore.Config) etcdstore.Config {
 	t.Helper()
-	c, ctx := raw(t, addr), t.Context()
+	c, ctx := rawClient(t, addr), t.Context()
 	must := func(_ any, err error) {
 		t.Helper()
 		if err != nil {
@@ -65,9 +65,9 @@ func withUser(t *testing.T, addr string, cfg etcdstore.Config) etcdstore.Config 
 func TestLeaderCompactsDedicatedEtcd(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
-	etcd := raw(t, addr)
+	etcd := rawClient(t, addr)
 
-	m, _, last := writesMuch(t, config(addr, "/m/", "control-1"))
+	m, _, last := writeLongHistory(t, config(addr, "/m/", "control-1"))
 	waittest.Eventually(t, "old revisions are compacted", func() bool { return isCompacted(t, etcd, last-4) })
 	if isCompacted(t, etcd, last-1) || m.Uncompacted() != nil {
 		t.Errorf("want the latest revisions kept and no warning; Uncompacted() = %v", m.Uncompacted())
@@ -81,12 +81,12 @@ func TestSharedEtcdIsReportedButNotCompacted(t *testing.T) {
 		t.Run(key, func(t *testing.T) {
 			t.Parallel()
 			addr := startEtcd(t)
-			etcd := raw(t, addr)
+			etcd := rawClient(t, addr)
 			if _, err := etcd.Put(t.Context(), key, "x"); err != nil {
 				t.Fatal(err)
 			}
 
-			m, first, last := writesMuch(t, config(addr, "/m/", "control-1"))
+			m, first, last := writeLongHistory(t, config(addr, "/m/", "control-1"))
 			waittest.Eventually(t, "Uncompacted reports a warning", func() bool { return m.Uncompacted() != nil })
 			if isCompacted(t, etcd, first) {
 				t.Error("the leader compacted an etcd that another client uses, want the history kept")
@@ -100,10 +100,10 @@ func TestSharedEtcdIsReportedButNotCompacted(t *testing.T) {
 	}
 }
 
-func TestAUserWhoCannotCompactReportsALongHistory(t *testing.T) {
+func TestLongHistoryIsReportedIfUserCannotCompact(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
-	m, _, _ := writesMuch(t, withUser(t, addr, config(addr, "/m/", "control-1")))
+	m, _, _ := writeLongHistory(t, withUser(t, addr, config(addr, "/m/", "control-1")))
 	waittest.Eventually(t, "Uncompacted reports a warning", func() bool { return m.Uncompacted() != nil })
 }
 
@@ -111,7 +111,7 @@ func TestAUserWhoCannotCompactReportsALongHistory(t *testing.T) {
 func TestMemberHealthWhenStatusRequiresRoot(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
-	cut := newWay(t, "").addr
+	cut := newTCPProxy(t, "").addr
 	cfg := config(addr, "/m/", "control-1")
 	cfg.Client.Endpoints = append(cfg.Client.Endpoints, cut)
 	cfg.Client.DialOptions = append(cfg.Client.DialOptions, grpc.WithChainUnaryInterceptor(func(
@@ -130,7 +130,7 @@ func TestMemberHealthWhenStatusRequiresRoot(t *testing.T) {
 		return len(problems) == 1 && problems[cut] != nil
 	})
 
-	_, err := pb.NewMaintenanceClient(raw(t, addr).ActiveConnection()).Alarm(t.Context(),
+	_, err := pb.NewMaintenanceClient(rawClient(t, addr).ActiveConnection()).Alarm(t.Context(),
 		&pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1})
 	if err != nil {
 		t.Fatal(err)

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 )
 
-func TestEpochOfAnIndex(t *testing.T) {
+func TestEpochOfMapsIndexToRevision(t *testing.T) {
 	t.Parallel()
 	for index, want := range map[int64]uint64{1: 1, 7: 1, 4710: 1, 4711: 2, 4999: 2, 5000: 9, 1 << 50: 9} {
 		r, _, err := etcdstore.EpochOf([]byte("1@7 2@4711 9"), 5000, index)
@@ -28,7 +28,7 @@ func TestEpochOfAnIndex(t *testing.T) {
 	}
 }
 
-func TestCommitsLostAtEpochChange(t *testing.T) {
+func TestLacksIdentifiesCommitsLostInRollback(t *testing.T) {
 	t.Parallel()
 	const value = "1@7-50 4@60 6@90-95 9" // etcd was rolled back in epochs 1 and 6
 	for at, want := range map[store.Revision]bool{

@@ -48,7 +48,7 @@ func TestConformance(t *testing.T) {
 }
 
 // rawClient returns a plain etcd client.
-func raw(t *testing.T, etcd string) *clientv3.Client {
+func rawClient(t *testing.T, etcd string) *clientv3.Client {
 	t.Helper()
 	c, err := clientv3.New(clientv3.Config{Endpoints: []string{etcd}, Logger: zap.NewNop()})
 	if err != nil {
@@ -63,7 +63,7 @@ func raw(t *testing.T, etcd string) *clientv3.Client {
 func TestStateIsReloadedAfterCompaction(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
-	w := newWay(t, etcd)
+	w := newTCPProxy(t, etcd)
 	near, far := open(t, config(etcd, "/m/", "control-1")), open(t, config(w.addr, "/m/", "control-2"))
 	rev := txntest.Commit(t, near, txntest.Put("k", "before", "gone", "x"))
 	txntest.Wait(t, far, rev)
@@ -75,7 +75,7 @@ func TestStateIsReloadedAfterCompaction(t *testing.T) {
 
 	txntest.Commit(t, near, store.Txn{Deletes: []string{"gone"}})
 	rev2 := txntest.Commit(t, near, txntest.Put("k", "after"))
-	if _, err := raw(t, etcd).Compact(t.Context(), int64(rev2.Index)); err != nil {
+	if _, err := rawClient(t, etcd).Compact(t.Context(), int64(rev2.Index)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -95,18 +95,18 @@ func TestStateIsReloadedAfterCompaction(t *testing.T) {
 
 // A leader that is cut off from etcd loses its lease and is notified. The next leader's term fences off its
 // commits.
-func TestACutOffLeaderIsFenced(t *testing.T) {
+func TestPartitionedLeaderIsFenced(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
-	w := newWay(t, etcd)
-	brief := func(addr, node string) member {
+	w := newTCPProxy(t, etcd)
+	openWithShortLease := func(addr, node string) runningStore {
 		cfg := config(addr, "/m/", node)
 		cfg.LeaseTTL = 10 * time.Second // the test waits this long after the cut; it must also outlast a pause of the machine
 		return open(t, cfg)
 	}
-	old, next := brief(w.addr, "control-1"), brief(etcd, "control-2")
+	old, next := openWithShortLease(w.addr, "control-1"), openWithShortLease(etcd, "control-2")
 
-	lead := func(m member) (terms chan store.Term, lost chan struct{}) {
+	lead := func(m runningStore) (terms chan store.Term, lost chan struct{}) {
 		terms, lost = make(chan store.Term), make(chan struct{}, 8)
 		go m.RunAsLeader(t.Context(), func(ctx context.Context, term store.Term) error {
 			select {
@@ -158,7 +158,7 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 	}
 }
 
-func TestAdvanceEpoch(t *testing.T) {
+func TestAdvanceEpochResetsWatchesAndKeepsRevisions(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
 	m, other := open(t, config(etcd, "/m/", "control-1")), open(t, config(etcd, "/m/", "control-2"))
@@ -174,7 +174,7 @@ func TestAdvanceEpoch(t *testing.T) {
 		t.Fatalf("AdvanceEpoch(3) = %v, %v; want a revision in epoch 3", began, err)
 	}
 
-	for _, s := range []member{m, other} {
+	for _, s := range []runningStore{m, other} {
 		txntest.Wait(t, s, began)
 		for c, err := range s.Watch(t.Context(), written) {
 			if err != nil || !c.Reset || c.Revision != began {
@@ -212,7 +212,7 @@ func TestAdvanceEpoch(t *testing.T) {
 func TestDifferentClusterTriggersFullReload(t *testing.T) {
 	t.Parallel()
 	first, second := startEtcd(t), startEtcd(t)
-	w := newWay(t, first)
+	w := newTCPProxy(t, first)
 	m, there := open(t, config(w.addr, "/m/", "control-1")), open(t, config(second, "/m/", "control-2"))
 	have := txntest.Commit(t, m, txntest.Put("k", "first", "first", ""))
 	txntest.Wait(t, m, have)
@@ -239,10 +239,10 @@ func TestDifferentClusterTriggersFullReload(t *testing.T) {
 	}
 }
 
-func TestWithoutEtcd(t *testing.T) {
+func TestStoreBehaviorWhileEtcdIsUnreachable(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
-	w := newWay(t, "")
+	w := newTCPProxy(t, "")
 	cfg := config(w.addr, "/m/", "control-1")
 	cfg.Bootstrap = false
 	s, err := etcdstore.Open(cfg)

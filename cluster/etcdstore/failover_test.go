@@ -32,15 +32,15 @@ import (
 
 // writeFault is a fault that is injected into one attempt of a write. It can call deliver to pass the
 // attempt on to etcd.
-type mishap func(ctx context.Context, deliver func(context.Context) error) error
+type writeFault func(ctx context.Context, deliver func(context.Context) error) error
 
 // openWithFaults opens a store with two endpoints. Each write attempt is subject to the next fault in the
 // returned queue.
-func openWithMishaps(t *testing.T, etcd string) (member, chan mishap) {
+func openWithFaults(t *testing.T, etcd string) (runningStore, chan writeFault) {
 	t.Helper()
-	mishaps := make(chan mishap, 4)
+	faults := make(chan writeFault, 4)
 	cfg := config(etcd, "/m/", "control-1")
-	cfg.Client.Endpoints = append(cfg.Client.Endpoints, newWay(t, etcd).addr)
+	cfg.Client.Endpoints = append(cfg.Client.Endpoints, newTCPProxy(t, etcd).addr)
 	cfg.Client.DialOptions = append(cfg.Client.DialOptions, grpc.WithChainUnaryInterceptor(func(
 		ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
 		opts ...grpc.CallOption,
@@ -51,13 +51,13 @@ func openWithMishaps(t *testing.T, etcd string) (member, chan mishap) {
 		}
 
 		select {
-		case happen := <-mishaps:
+		case happen := <-faults:
 			return happen(ctx, deliver)
 		default:
 			return deliver(ctx)
 		}
 	}))
-	return open(t, cfg), mishaps
+	return open(t, cfg), faults
 }
 
 // noQuorum behaves like the interceptor in etcd's api/v3rpc (3.4 to 3.7) on a member without a leader.
@@ -78,7 +78,7 @@ func lostResponse(ctx context.Context, deliver func(context.Context) error) erro
 
 func TestCommitFailsOverAndIsAppliedOnce(t *testing.T) {
 	t.Parallel()
-	for name, queued := range map[string][]mishap{
+	for name, queued := range map[string][]writeFault{
 		"member without quorum": {noQuorum, noQuorum},
 		"lost response":         {lostResponse},
 		"both":                  {lostResponse, noQuorum},
@@ -86,14 +86,14 @@ func TestCommitFailsOverAndIsAppliedOnce(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			etcd := startEtcd(t)
-			node, mishaps := openWithMishaps(t, etcd)
+			node, faults := openWithFaults(t, etcd)
 			for _, m := range queued {
-				mishaps <- m
+				faults <- m
 			}
 
 			at := txntest.Commit(t, node, txntest.Put("k", "v"))
 
-			stored := must.Get(raw(t, etcd).Get(t.Context(), "/m/data/k")).Kvs[0]
+			stored := must.Get(rawClient(t, etcd).Get(t.Context(), "/m/data/k")).Kvs[0]
 			if stored.Version != 1 || uint64(stored.ModRevision) != at.Index {
 				t.Errorf("the key was written %d times, last at revision %d; want once, at %v",
 					stored.Version, stored.ModRevision, at)
@@ -105,9 +105,9 @@ func TestCommitFailsOverAndIsAppliedOnce(t *testing.T) {
 func TestResentCommitKeepsLaterWriteAndReportsItsOwnRevision(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
-	node, mishaps := openWithMishaps(t, etcd)
-	client := raw(t, etcd)
-	mishaps <- func(ctx context.Context, deliver func(context.Context) error) error {
+	node, faults := openWithFaults(t, etcd)
+	client := rawClient(t, etcd)
+	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
 		err := lostResponse(ctx, deliver)
 		must.Get(client.Put(t.Context(), "/m/data/k", "later"))
 		return err
@@ -128,9 +128,9 @@ func TestResentCommitKeepsLaterWriteAndReportsItsOwnRevision(t *testing.T) {
 func TestCommitWhoseIDWasOverwrittenIsInDoubt(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
-	node, mishaps := openWithMishaps(t, etcd)
-	client := raw(t, etcd)
-	mishaps <- func(ctx context.Context, deliver func(context.Context) error) error {
+	node, faults := openWithFaults(t, etcd)
+	client := rawClient(t, etcd)
+	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
 		err := lostResponse(ctx, deliver)
 		slot := must.Get(client.Get(t.Context(), "/m/commit/", clientv3.WithPrefix())).Kvs[0]
 		must.Get(client.Put(t.Context(), string(slot.Key), "another commit"))
@@ -147,9 +147,9 @@ func TestCommitWhoseIDWasOverwrittenIsInDoubt(t *testing.T) {
 
 func TestRecordsAreNotResentAfterALostResponse(t *testing.T) {
 	t.Parallel()
-	node, mishaps := openWithMishaps(t, startEtcd(t))
-	mishaps <- noQuorum
-	mishaps <- func(ctx context.Context, deliver func(context.Context) error) error {
+	node, faults := openWithFaults(t, startEtcd(t))
+	faults <- noQuorum
+	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
 		return cmp.Or(deliver(ctx), rpctypes.ErrGRPCTimeout)
 	}
 
@@ -161,12 +161,12 @@ func TestRecordsAreNotResentAfterALostResponse(t *testing.T) {
 	}
 }
 
-func TestCommitThatNoMemberAcceptsNamesTheCauseAndIsNotInDoubt(t *testing.T) {
+func TestCommitRefusedByAllMembersIsNotInDoubt(t *testing.T) {
 	t.Parallel()
-	node, mishaps := openWithMishaps(t, startEtcd(t))
+	node, faults := openWithFaults(t, startEtcd(t))
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	mishaps <- func(ctx context.Context, deliver func(context.Context) error) error {
+	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
 		cancel()
 		return noQuorum(ctx, deliver)
 	}
@@ -178,7 +178,7 @@ func TestCommitThatNoMemberAcceptsNamesTheCauseAndIsNotInDoubt(t *testing.T) {
 	}
 }
 
-func TestHealthNamesACertificateError(t *testing.T) {
+func TestHealthyReportsCertificateError(t *testing.T) {
 	t.Parallel()
 	server := httptest.NewUnstartedServer(http.NotFoundHandler())
 	server.EnableHTTP2 = true
@@ -196,11 +196,11 @@ func TestHealthNamesACertificateError(t *testing.T) {
 	})
 }
 
-func TestHealthNamesAFullEtcdThatPreventsAnElection(t *testing.T) {
+func TestHealthyReportsFullEtcdThatPreventsElection(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
 	node := open(t, config(etcd, "/m/", "control-1"))
-	alarms := pb.NewMaintenanceClient(raw(t, etcd).ActiveConnection())
+	alarms := pb.NewMaintenanceClient(rawClient(t, etcd).ActiveConnection())
 	alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1}
 	must.Get(alarms.Alarm(t.Context(), alarm))
 
@@ -242,7 +242,7 @@ func muteFirstStream(cfg *etcdstore.Config, muted string) *atomic.Int32 {
 	return &streams
 }
 
-func TestWatchLeavesAFrozenMember(t *testing.T) {
+func TestWatchFailsOverFromFrozenMember(t *testing.T) {
 	t.Parallel()
 	cfg := config(startEtcd(t), "/m/", "control-1")
 	muteFirstStream(&cfg, "/etcdserverpb.Watch/Watch")
@@ -251,7 +251,7 @@ func TestWatchLeavesAFrozenMember(t *testing.T) {
 	txntest.Wait(t, node, txntest.Commit(t, node, txntest.Put("k", "v")))
 }
 
-func TestLeaseIsRenewedPastAFrozenMember(t *testing.T) {
+func TestLeaseRenewalFailsOverFromFrozenMember(t *testing.T) {
 	t.Parallel()
 	cfg := config(startEtcd(t), "/m/", "control-1")
 	cfg.LeaseTTL = 18 * time.Second

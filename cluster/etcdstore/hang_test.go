@@ -15,15 +15,15 @@ import (
 
 // blockingLogHandler blocks on the log message that reports a failed file write. That blocks the writing
 // goroutine, as a hanging disk would.
-type heldLog struct {
+type blockingLogHandler struct {
 	slog.Handler
 	held     func()
 	repaired <-chan struct{}
 }
 
-func (heldLog) Enabled(context.Context, slog.Level) bool { return true }
+func (blockingLogHandler) Enabled(context.Context, slog.Level) bool { return true }
 
-func (l heldLog) Handle(_ context.Context, r slog.Record) error {
+func (l blockingLogHandler) Handle(_ context.Context, r slog.Record) error {
 	if strings.Contains(r.Message, "cannot write the file") {
 		l.held()
 		<-l.repaired
@@ -37,9 +37,9 @@ func TestChangesArriveWhileTheDiskHangs(t *testing.T) {
 	held, repaired := make(chan struct{}), make(chan struct{})
 	defer close(repaired)
 
-	cfg := config(r.ways[0].addr, "/m/", "control-3")
+	cfg := config(r.proxies[0].addr, "/m/", "control-3")
 	cfg.SeenFile = filepath.Join(t.TempDir(), "missing", "seen.json")
-	cfg.Logger = slog.New(heldLog{slog.DiscardHandler, sync.OnceFunc(func() { close(held) }), repaired})
+	cfg.Logger = slog.New(blockingLogHandler{slog.DiscardHandler, sync.OnceFunc(func() { close(held) }), repaired})
 	node := open(t, cfg)
 
 	commitAll(t, r, txntest.Put("k", "v"))
@@ -50,7 +50,7 @@ func TestChangesArriveWhileTheDiskHangs(t *testing.T) {
 // A revocation that reaches a partitioned leader must fail, so that the client can try the next leader.
 func TestRequestsFailWhileEtcdIsUnreachable(t *testing.T) {
 	t.Parallel()
-	link := newWay(t, startEtcd(t))
+	link := newTCPProxy(t, startEtcd(t))
 	cfg := config(link.addr, "/m/", "control-1")
 	cfg.LeaseTTL = time.Second
 	node := open(t, cfg)

@@ -65,14 +65,14 @@ func startEtcdIn(t testing.TB, dir string) (addr string, stop func()) {
 }
 
 // runningStore is a store whose Run method is running.
-type member struct {
+type runningStore struct {
 	*etcdstore.Store
 	stop func()
 }
 
 // open opens and runs a store, and waits until it has loaded the state. The store stops at the end of the
 // test.
-func open(t testing.TB, cfg etcdstore.Config) member {
+func open(t testing.TB, cfg etcdstore.Config) runningStore {
 	t.Helper()
 	m := run(t, cfg)
 	txntest.Wait(t, m, store.Revision{Epoch: 1})
@@ -80,7 +80,7 @@ func open(t testing.TB, cfg etcdstore.Config) member {
 }
 
 // run is like open, but does not wait for the state.
-func run(t testing.TB, cfg etcdstore.Config) member {
+func run(t testing.TB, cfg etcdstore.Config) runningStore {
 	t.Helper()
 	cfg.History = cmp.Or(cfg.History, history)
 	s, err := etcdstore.Open(cfg)
@@ -98,7 +98,7 @@ func run(t testing.TB, cfg etcdstore.Config) member {
 		}
 	})
 	t.Cleanup(stop)
-	return member{s, stop}
+	return runningStore{s, stop}
 }
 
 // config returns a store configuration with timeouts so long that the store keeps its connection and its
@@ -119,7 +119,7 @@ func config(addr, prefix, node string) etcdstore.Config {
 }
 
 // tcpProxy is a TCP proxy to an etcd. A test can cut it, and then point it at another address.
-type way struct {
+type tcpProxy struct {
 	addr string
 
 	mu     sync.Mutex
@@ -127,7 +127,7 @@ type way struct {
 	conns  map[net.Conn]struct{}
 }
 
-func newWay(t testing.TB, target string) *way {
+func newTCPProxy(t testing.TB, target string) *tcpProxy {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -135,7 +135,7 @@ func newWay(t testing.TB, target string) *way {
 	}
 	t.Cleanup(func() { l.Close() })
 
-	w := &way{addr: l.Addr().String(), target: target, conns: map[net.Conn]struct{}{}}
+	w := &tcpProxy{addr: l.Addr().String(), target: target, conns: map[net.Conn]struct{}{}}
 	t.Cleanup(w.Cut)
 	go func() {
 		for {
@@ -143,13 +143,13 @@ func newWay(t testing.TB, target string) *way {
 			if err != nil {
 				return
 			}
-			go w.carry(c)
+			go w.forward(c)
 		}
 	}()
 	return w
 }
 
-func (w *way) carry(c net.Conn) {
+func (w *tcpProxy) forward(c net.Conn) {
 	defer c.Close()
 	w.mu.Lock()
 	target := w.target
@@ -179,9 +179,9 @@ func (w *way) carry(c net.Conn) {
 	io.Copy(c, far)
 }
 
-func (w *way) Cut() { w.Heal("") }
+func (w *tcpProxy) Cut() { w.Heal("") }
 
-func (w *way) Heal(target string) {
+func (w *tcpProxy) Heal(target string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.target = target

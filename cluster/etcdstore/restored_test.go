@@ -23,7 +23,7 @@ type ledTerm struct {
 }
 
 // lead makes a node seek leadership until the test ends.
-func lead(t *testing.T, m member) <-chan ledTerm {
+func lead(t *testing.T, m runningStore) <-chan ledTerm {
 	terms := make(chan ledTerm, 16)
 	go m.RunAsLeader(t.Context(), func(ctx context.Context, term store.Term) error {
 		terms <- ledTerm{term, ctx}
@@ -43,7 +43,7 @@ func TestRestoreEndsTheTermBeforeTheStateIsVisible(t *testing.T) {
 	r.save(t)
 	commitAll(t, r, txntest.Put("revocation", "lost"))
 
-	r.heal(r.putBack(t))
+	r.heal(r.restore(t))
 	txntest.Wait(t, r.nodes[0], store.Revision{Epoch: 2})
 
 	if old.ctx.Err() == nil {
@@ -68,11 +68,11 @@ func TestFollowerEndsTheTermOfARestoredHistory(t *testing.T) {
 	r.save(t)
 	commitAll(t, r, txntest.Put("revocation", "lost"))
 
-	etcd := r.putBack(t)
-	r.ways[1].Heal(etcd)
+	etcd := r.restore(t)
+	r.proxies[1].Heal(etcd)
 	txntest.Wait(t, r.nodes[1], store.Revision{Epoch: 2})
 
-	if found := must.Get(raw(t, etcd).Get(t.Context(), "/m/leader")); found.Count != 0 {
+	if found := must.Get(rawClient(t, etcd).Get(t.Context(), "/m/leader")); found.Count != 0 {
 		t.Errorf("the leader key still names %s, want it deleted", found.Kvs[0].Value)
 	}
 }
@@ -97,7 +97,7 @@ func TestTermIsNotReusedAfterARestore(t *testing.T) {
 	}
 	old := leadOnce()
 
-	r.heal(r.putBack(t))
+	r.heal(r.restore(t))
 	txntest.Wait(t, r.nodes[0], store.Revision{Epoch: 2})
 
 	if next := leadOnce(); next == old {
@@ -117,7 +117,7 @@ func TestDeletedStateIsKeptUntilEtcdIsRestored(t *testing.T) {
 			terms := lead(t, node)
 			old := <-terms
 
-			must.Get(raw(t, r.ways[0].addr).Delete(t.Context(), deleted, clientv3.WithPrefix()))
+			must.Get(rawClient(t, r.proxies[0].addr).Delete(t.Context(), deleted, clientv3.WithPrefix()))
 			waittest.Eventually(t, "the leader's term has ended", func() bool { return old.ctx.Err() != nil })
 
 			if err := node.Healthy(); !strings.Contains(fmt.Sprint(err), "restore etcd from a backup") {
@@ -131,7 +131,7 @@ func TestDeletedStateIsKeptUntilEtcdIsRestored(t *testing.T) {
 					have, node.Revision())
 			}
 
-			r.heal(r.putBack(t))
+			r.heal(r.restore(t))
 			<-terms
 			commitAll(t, r, txntest.Put("k", "v"))
 		})
@@ -141,15 +141,15 @@ func TestDeletedStateIsKeptUntilEtcdIsRestored(t *testing.T) {
 func TestNodeThatStartedWithoutDataReadsTheRestoredState(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
-	cfg := config(r.ways[0].addr, "/m/", "control-3")
+	cfg := config(r.proxies[0].addr, "/m/", "control-3")
 	cfg.Bootstrap, cfg.SeenFile = false, filepath.Join(t.TempDir(), "seen.json")
 	commitAll(t, r, txntest.Put("ca", "kept"))
 	open(t, cfg).stop()
 	r.save(t)
 
-	must.Get(raw(t, r.ways[0].addr).Delete(t.Context(), "/m/data/", clientv3.WithPrefix()))
+	must.Get(rawClient(t, r.proxies[0].addr).Delete(t.Context(), "/m/data/", clientv3.WithPrefix()))
 	node := open(t, cfg)
-	r.heal(r.putBack(t))
+	r.heal(r.restore(t))
 
 	waittest.Eventually(t, "the node has read the restored state", func() bool {
 		_, err := node.Get(t.Context(), "ca")
@@ -157,13 +157,13 @@ func TestNodeThatStartedWithoutDataReadsTheRestoredState(t *testing.T) {
 	})
 }
 
-func TestOneKeyCanBeDeletedByHand(t *testing.T) {
+func TestManualDeletionOfSingleKeyIsApplied(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
 	node := open(t, config(etcd, "/m/", "control-1"))
 	txntest.Commit(t, node, txntest.Put("damaged", "x", "ca", "kept"))
 
-	deleted := must.Get(raw(t, etcd).Delete(t.Context(), "/m/data/damaged"))
+	deleted := must.Get(rawClient(t, etcd).Delete(t.Context(), "/m/data/damaged"))
 	txntest.Wait(t, node, store.Revision{Epoch: 1, Index: uint64(deleted.Header.Revision)})
 
 	if _, err := node.Get(t.Context(), "damaged"); !fault.Is(err, fault.NotFound) {

@@ -14,40 +14,40 @@ import (
 
 // restorableEtcd is an etcd that can be restored from a copy of its disk, with two control nodes that reach
 // it through proxies.
-type restorable struct {
+type restorableEtcd struct {
 	dir, copied string
 	stop        func()
-	ways        []*way
-	nodes       []member
+	proxies     []*tcpProxy
+	nodes       []runningStore
 }
 
-func startRestorable(t *testing.T) *restorable {
+func startRestorable(t *testing.T) *restorableEtcd {
 	t.Helper()
-	r := &restorable{dir: filepath.Join(t.TempDir(), "etcd"), copied: filepath.Join(t.TempDir(), "copy")}
+	r := &restorableEtcd{dir: filepath.Join(t.TempDir(), "etcd"), copied: filepath.Join(t.TempDir(), "copy")}
 	addr := r.start(t)
 	for _, node := range []string{"control-1", "control-2"} {
-		w := newWay(t, addr)
-		r.ways = append(r.ways, w)
+		w := newTCPProxy(t, addr)
+		r.proxies = append(r.proxies, w)
 		r.nodes = append(r.nodes, open(t, config(w.addr, "/m/", node)))
 	}
 	return r
 }
 
-func (r *restorable) start(t *testing.T) (addr string) {
+func (r *restorableEtcd) start(t *testing.T) (addr string) {
 	t.Helper()
 	addr, r.stop = startEtcdIn(t, r.dir)
 	t.Cleanup(func() { r.heal("") }) // disconnect first, because a stopping etcd waits for its clients
 	return addr
 }
 
-func (r *restorable) heal(addr string) {
-	for _, w := range r.ways {
+func (r *restorableEtcd) heal(addr string) {
+	for _, w := range r.proxies {
 		w.Heal(addr)
 	}
 }
 
 // save makes a backup copy of etcd's data directory.
-func (r *restorable) save(t *testing.T) {
+func (r *restorableEtcd) save(t *testing.T) {
 	t.Helper()
 	r.heal("")
 	r.stop()
@@ -58,7 +58,7 @@ func (r *restorable) save(t *testing.T) {
 }
 
 // restore restarts etcd from the backup copy. The nodes cannot reach it until heal is called.
-func (r *restorable) putBack(t *testing.T) (addr string) {
+func (r *restorableEtcd) restore(t *testing.T) (addr string) {
 	t.Helper()
 	r.heal("")
 	r.stop()
@@ -66,7 +66,7 @@ func (r *restorable) putBack(t *testing.T) (addr string) {
 	return r.start(t)
 }
 
-func commitAll(t *testing.T, r *restorable, txns ...store.Txn) (at store.Revision) {
+func commitAll(t *testing.T, r *restorableEtcd, txns ...store.Txn) (at store.Revision) {
 	t.Helper()
 	for _, txn := range txns {
 		at = txntest.Commit(t, r.nodes[0], txn)
@@ -89,7 +89,7 @@ func TestEtcdRollbackIsDetected(t *testing.T) {
 			r.save(t)
 			lost := commitAll(t, r, txntest.Put("k", "lost"), txntest.Put("lost", "1"), txntest.Put("lost", "2"), txntest.Put("lost", "3"))
 
-			addr := r.putBack(t)
+			addr := r.restore(t)
 			if overtake > 0 {
 				other := open(t, config(addr, "/m/", "control-3")) // this node was down, so it does not notice the rollback
 				for range overtake {
@@ -125,7 +125,7 @@ func TestEtcdRollbackIsDetected(t *testing.T) {
 func TestEtcdRollbackIsDetectedAfterRestart(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
-	cfg := config(r.ways[0].addr, "/m/", "control-3")
+	cfg := config(r.proxies[0].addr, "/m/", "control-3")
 	cfg.SeenFile = filepath.Join(t.TempDir(), "seen.json")
 	node := open(t, cfg)
 
@@ -138,7 +138,7 @@ func TestEtcdRollbackIsDetectedAfterRestart(t *testing.T) {
 		n.stop()
 	}
 
-	r.heal(r.putBack(t))
+	r.heal(r.restore(t))
 	node = open(t, cfg)
 	txntest.Wait(t, node, store.Revision{Epoch: 2})
 	if got := value(t, node, "k"); got != "kept" {
@@ -159,7 +159,7 @@ func TestEtcdRollbackIsDetectedAfterRestart(t *testing.T) {
 func TestStateLostInRollbackIsReported(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
-	cfg := config(r.ways[0].addr, "/m/", "control-3")
+	cfg := config(r.proxies[0].addr, "/m/", "control-3")
 	forgotten := make(chan []store.Entry, 1)
 	cfg.Forgotten = func(lost []store.Entry) { forgotten <- lost }
 	node := open(t, cfg)
@@ -167,7 +167,7 @@ func TestStateLostInRollbackIsReported(t *testing.T) {
 	commitAll(t, r, txntest.Put("k", "kept"))
 	r.save(t)
 	txntest.Wait(t, node, commitAll(t, r, txntest.Put("revocation", "lost")))
-	r.heal(r.putBack(t))
+	r.heal(r.restore(t))
 
 	select {
 	case lost := <-forgotten:
@@ -180,14 +180,14 @@ func TestStateLostInRollbackIsReported(t *testing.T) {
 }
 
 // A node must not commit a decision that is based on its old state into a history that lacks that state.
-func TestCommitsFailAfterEtcdRollback(t *testing.T) {
+func TestCommitAfterRollbackSucceedsOnlyInNewEpoch(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	commitAll(t, r, txntest.Put("k", "kept"))
 	r.save(t)
 	commitAll(t, r, txntest.Put("k", "lost"), txntest.Put("k", "lost too"))
 
-	r.heal(r.putBack(t))
+	r.heal(r.restore(t))
 	var at store.Revision
 	waittest.Eventually(t, "a commit succeeds", func() bool {
 		var err error

@@ -29,10 +29,10 @@ func BenchmarkBroadcastAcrossRegions(b *testing.B) {
 		}
 	})
 
-	a1.sees(b, "region/a1 alive", "region/a2 alive", "wan/a1 alive", "wan/b1 alive")
-	b1.sees(b, "region/b1 alive", "region/b2 alive", "wan/a1 alive", "wan/b1 alive")
-	a2.sees(b, "region/a1 alive", "region/a2 alive")
-	b2.sees(b, "region/b1 alive", "region/b2 alive")
+	a1.waitForMembers(b, "region/a1 alive", "region/a2 alive", "wan/a1 alive", "wan/b1 alive")
+	b1.waitForMembers(b, "region/b1 alive", "region/b2 alive", "wan/a1 alive", "wan/b1 alive")
+	a2.waitForMembers(b, "region/a1 alive", "region/a2 alive")
+	b2.waitForMembers(b, "region/b1 alive", "region/b2 alive")
 
 	for i := 0; b.Loop(); i++ {
 		msg := fmt.Sprintf("deny %d", i)

@@ -126,7 +126,7 @@ func (cluster *testCluster) start(id, region string, change func(*gossip.Config)
 }
 
 // waitForMembers waits until n lists exactly these members, each formatted as "pool/id state".
-func (n *node) sees(t testing.TB, want ...string) {
+func (n *node) waitForMembers(t testing.TB, want ...string) {
 	t.Helper()
 	diff := ""
 	defer func() {
@@ -146,7 +146,7 @@ func (n *node) sees(t testing.TB, want ...string) {
 
 // broadcastUntilReceived broadcasts a message until all the other nodes have received it. It repeats the
 // broadcast periodically, because gossip does not guarantee delivery.
-func (n *node) tell(t *testing.T, msg string, others ...*node) {
+func (n *node) broadcastUntilReceived(t *testing.T, msg string, others ...*node) {
 	t.Helper()
 	polls := 0
 	waittest.Eventually(t, fmt.Sprintf("%.20q at all", msg), func() bool {
@@ -168,7 +168,7 @@ func TestMemberFailsAndRejoinsAtNewAddress(t *testing.T) {
 	b := cluster.start("b", "r1", nil)
 	c := cluster.start("c", "r1", nil)
 	for _, n := range []*node{a, b, c} {
-		n.sees(t, "region/a alive", "region/b alive", "region/c alive")
+		n.waitForMembers(t, "region/a alive", "region/b alive", "region/c alive")
 	}
 
 	m := a.Members()[1]
@@ -180,17 +180,17 @@ func TestMemberFailsAndRejoinsAtNewAddress(t *testing.T) {
 
 	before := c.addr
 	c.kill()
-	a.sees(t, "region/a alive", "region/b alive", "region/c gone")
+	a.waitForMembers(t, "region/a alive", "region/b alive", "region/c gone")
 	if held, err := net.Listen("tcp", before); err == nil { // occupy the old port, so that the restarted node gets a different one
 		defer held.Close()
 	}
 	again := cluster.start("c", "r1", nil)
-	a.sees(t, "region/a alive", "region/b alive", "region/c alive")
-	b.sees(t, "region/a alive", "region/b alive", "region/c alive")
+	a.waitForMembers(t, "region/a alive", "region/b alive", "region/c alive")
+	b.waitForMembers(t, "region/a alive", "region/b alive", "region/c alive")
 	waittest.Eventually(t, "node a knows the new address of node c", func() bool { return a.Members()[2].Addr.String() == again.addr })
 
 	b.stop()
-	a.sees(t, "region/a alive", "region/b gone", "region/c alive")
+	a.waitForMembers(t, "region/a alive", "region/b gone", "region/c alive")
 	waittest.Eventually(t, "the metrics show 2 alive members and 1 gone", func() bool {
 		got := gauges(t, registry, "iapmesh_gossip_members")
 		return got["region/alive"] == 2 && got["region/gone"] == 1
@@ -214,14 +214,14 @@ func TestUnauthorizedNodesCannotJoin(t *testing.T) {
 			if err := stranger.Broadcast([]byte("hello")); err != nil {
 				t.Fatal(err)
 			}
-			a.sees(t, "region/a alive", "region/b alive")
+			a.waitForMembers(t, "region/a alive", "region/b alive")
 
 			// By the time these messages are delivered, the unauthorized node has tried each seed several times.
 			for i := range 10 {
-				a.tell(t, fmt.Sprintf("message %d", i), b)
+				a.broadcastUntilReceived(t, fmt.Sprintf("message %d", i), b)
 			}
-			a.sees(t, "region/a alive", "region/b alive")
-			stranger.sees(t, "region/x alive")
+			a.waitForMembers(t, "region/a alive", "region/b alive")
+			stranger.waitForMembers(t, "region/x alive")
 			if got := a.received(); len(got) != 0 {
 				t.Errorf("messages received from the unauthorized node = %q, want none", got)
 			}
@@ -237,14 +237,14 @@ func TestMessagesReachEveryRegion(t *testing.T) {
 	a2 := cluster.start("a2", "r1", nil)
 	b1 := cluster.start("b1", "r2", control)
 	b2 := cluster.start("b2", "r2", nil)
-	a1.sees(t, "region/a1 alive", "region/a2 alive", "wan/a1 alive", "wan/b1 alive")
-	b1.sees(t, "region/b1 alive", "region/b2 alive", "wan/a1 alive", "wan/b1 alive")
-	a2.sees(t, "region/a1 alive", "region/a2 alive")
-	b2.sees(t, "region/b1 alive", "region/b2 alive")
+	a1.waitForMembers(t, "region/a1 alive", "region/a2 alive", "wan/a1 alive", "wan/b1 alive")
+	b1.waitForMembers(t, "region/b1 alive", "region/b2 alive", "wan/a1 alive", "wan/b1 alive")
+	a2.waitForMembers(t, "region/a1 alive", "region/a2 alive")
+	b2.waitForMembers(t, "region/b1 alive", "region/b2 alive")
 
 	big := strings.Repeat("x", gossip.MaxMessage)
 	for _, msg := range []string{"deny ana", big} {
-		a2.tell(t, msg, a1, b1, b2)
+		a2.broadcastUntilReceived(t, msg, a1, b1, b2)
 	}
 
 	for _, msg := range []string{"", big + "x"} {
@@ -254,7 +254,7 @@ func TestMessagesReachEveryRegion(t *testing.T) {
 	}
 
 	// Each node receives each message once, and no message returns to its sender.
-	b2.tell(t, "deny bob", a2, a1, b1)
+	b2.broadcastUntilReceived(t, "deny bob", a2, a1, b1)
 	for _, n := range []*node{a1, b1} {
 		if got := n.received(); len(got) != 3 {
 			t.Errorf("node %s received %d messages, want 3", n.id, len(got))
@@ -271,11 +271,11 @@ func TestForgedMessageIsNotForwarded(t *testing.T) {
 	// The forger can reach the far node only through the WAN pool, and so only through the honest node.
 	honest := cluster.start("b", "r2", func(c *gossip.Config) { c.WAN = true })
 	far := cluster.start("c", "r2", nil)
-	liar := cluster.start("a", "r1", func(c *gossip.Config) { c.WAN = true })
-	honest.sees(t, "region/b alive", "region/c alive", "wan/a alive", "wan/b alive")
+	forger := cluster.start("a", "r1", func(c *gossip.Config) { c.WAN = true })
+	honest.waitForMembers(t, "region/b alive", "region/c alive", "wan/a alive", "wan/b alive")
 
-	liar.tell(t, "forged", honest)
-	liar.tell(t, "genuine", honest, far)
+	forger.broadcastUntilReceived(t, "forged", honest)
+	forger.broadcastUntilReceived(t, "genuine", honest, far)
 	if got := far.received(); len(got) != 1 || got[0] != "genuine" {
 		t.Errorf("forwarded messages = %q, want only \"genuine\"", got)
 	}
@@ -297,12 +297,12 @@ func TestLateMemberReceivesCurrentMessages(t *testing.T) {
 	}
 }
 
-func TestKeysRotate(t *testing.T) {
+func TestKeyRotationLocksOutNodesWithOldKey(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	a, b := cluster.start("a", "r1", nil), cluster.start("b", "r1", nil)
-	a.sees(t, "region/a alive", "region/b alive")
-	b.sees(t, "region/a alive", "region/b alive")
+	a.waitForMembers(t, "region/a alive", "region/b alive")
+	b.waitForMembers(t, "region/a alive", "region/b alive")
 
 	next := newKey()
 	for _, keys := range [][][]byte{{cluster.key, next}, {next, cluster.key}, {next}} {
@@ -312,12 +312,12 @@ func TestKeysRotate(t *testing.T) {
 			}
 		}
 	}
-	a.tell(t, "under the new key", b)
+	a.broadcastUntilReceived(t, "under the new key", b)
 
 	old := cluster.start("x", "r1", nil) // has only the old key
 	c := cluster.start("c", "r1", func(c *gossip.Config) { c.Keys = [][]byte{next} })
-	c.sees(t, "region/a alive", "region/b alive", "region/c alive")
-	old.sees(t, "region/x alive")
+	c.waitForMembers(t, "region/a alive", "region/b alive", "region/c alive")
+	old.waitForMembers(t, "region/x alive")
 
 	if err := a.SetKeys(nil); !fault.Is(err, fault.Invalid) {
 		t.Errorf("SetKeys without keys: got error %v, want Invalid", err)
@@ -383,13 +383,13 @@ func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
 
 // A node with the gossip key, such as a quarantined node before the keys are rotated, can encrypt messages
 // that make memberlist 0.7.0 panic when it decrypts them.
-func TestAnInsiderCannotCrashANode(t *testing.T) {
+func TestMalformedEncryptedMessagesDoNotCrashNode(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	registry := prometheus.NewRegistry()
 	a := cluster.start("a", "r1", func(c *gossip.Config) { c.Registerer = registry })
 	b := cluster.start("b", "r1", nil)
-	a.sees(t, "region/a alive", "region/b alive")
+	a.waitForMembers(t, "region/a alive", "region/b alive")
 
 	block, err := aes.NewCipher(cluster.key)
 	if err != nil {
@@ -442,10 +442,10 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 
 	waittest.Eventually(t, "six messages are refused as malformed",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["malformed"] >= 6 })
-	b.tell(t, "still there", a)
+	b.broadcastUntilReceived(t, "still there", a)
 }
 
-func TestConfigIsChecked(t *testing.T) {
+func TestNewRejectsInvalidConfig(t *testing.T) {
 	t.Parallel()
 	l, pc, err := gossip.Listen("127.0.0.1:0")
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 
 // If the DNS name that a running node advertises resolves to a new address, the other members must switch
 // to that address.
-func TestAnAdvertisedNameIsLookedUpAgain(t *testing.T) {
+func TestAdvertisedNameIsResolvedAgainAfterAddressChange(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	var at atomic.Value
@@ -37,6 +37,6 @@ func TestAnAdvertisedNameIsLookedUpAgain(t *testing.T) {
 			members := a.Members()
 			return len(members) == 2 && members[1].Alive && members[1].Addr.String() == ip+":"+port
 		})
-		b.sees(t, "region/a alive", "region/b alive")
+		b.waitForMembers(t, "region/a alive", "region/b alive")
 	}
 }

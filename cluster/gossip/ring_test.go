@@ -12,7 +12,7 @@ import (
 )
 
 // checkStayAlive fails the test if n ever considers one of the given members to be anything but alive.
-func (n *node) watch(t *testing.T, alive ...string) {
+func (n *node) checkStayAlive(t *testing.T, alive ...string) {
 	t.Helper()
 	ctx, stop := context.WithCancel(context.Background())
 	var watching sync.WaitGroup
@@ -46,19 +46,19 @@ func TestMembershipSurvivesStagedKeyRotation(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	// A long probe interval keeps a brief pause of the machine from marking members as dead.
-	calm := func(c *gossip.Config) { c.ProbeInterval = 2 * time.Second }
-	a, b, x := cluster.start("a", "r1", calm), cluster.start("b", "r1", calm), cluster.start("x", "r1", calm)
-	a.sees(t, "region/a alive", "region/b alive", "region/x alive")
-	b.sees(t, "region/a alive", "region/b alive", "region/x alive")
-	a.watch(t, "a", "b")
-	b.watch(t, "a", "b")
+	slowProbes := func(c *gossip.Config) { c.ProbeInterval = 2 * time.Second }
+	a, b, x := cluster.start("a", "r1", slowProbes), cluster.start("b", "r1", slowProbes), cluster.start("x", "r1", slowProbes)
+	a.waitForMembers(t, "region/a alive", "region/b alive", "region/x alive")
+	b.waitForMembers(t, "region/a alive", "region/b alive", "region/x alive")
+	a.checkStayAlive(t, "a", "b")
+	b.checkStayAlive(t, "a", "b")
 
 	sent := 0
-	understand := func() {
+	exchangeMessages := func() {
 		t.Helper()
 		for _, pair := range [][2]*node{{a, b}, {b, a}} {
 			sent++
-			pair[0].tell(t, fmt.Sprintf("message %d", sent), pair[1])
+			pair[0].broadcastUntilReceived(t, fmt.Sprintf("message %d", sent), pair[1])
 		}
 	}
 
@@ -71,13 +71,13 @@ func TestMembershipSurvivesStagedKeyRotation(t *testing.T) {
 			if err := n.SetKeys(ring); err != nil {
 				t.Fatal(err)
 			}
-			understand()
+			exchangeMessages()
 		}
 		if step < 2 {
 			if err := x.SetKeys(ring); err != nil {
 				t.Fatal(err)
 			}
-			understand()
+			exchangeMessages()
 		}
 	}
 
@@ -85,8 +85,8 @@ func TestMembershipSurvivesStagedKeyRotation(t *testing.T) {
 	if err := x.Broadcast([]byte("from beyond")); err != nil {
 		t.Fatal(err)
 	}
-	a.sees(t, "region/a alive", "region/b alive", "region/x gone")
-	understand()
+	a.waitForMembers(t, "region/a alive", "region/b alive", "region/x gone")
+	exchangeMessages()
 	for _, n := range []*node{a, b} {
 		if slices.Contains(n.received()[heard:], "from beyond") {
 			t.Errorf("node %s received a message from the revoked node, want it rejected", n.id)

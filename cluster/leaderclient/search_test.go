@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestSearch(t *testing.T) {
+func TestSearchFindsLeaderAmongCandidates(t *testing.T) {
 	t.Parallel()
 	type answer struct {
 		names []string

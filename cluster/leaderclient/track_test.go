@@ -89,7 +89,7 @@ func TestCallsShareOneSearchWithBackoff(t *testing.T) {
 	})
 }
 
-func TestWaitingCallsResumeWithTheLeader(t *testing.T) {
+func TestWaitingCallsResumePromptlyAfterElection(t *testing.T) {
 	t.Parallel()
 	for outage, within := range map[time.Duration]time.Duration{
 		time.Second:     leaderclient.RetryEvery,

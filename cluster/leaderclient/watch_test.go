@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-func TestIdempotentCallLeavesReplacedLeader(t *testing.T) {
+func TestIdempotentCallFailsOverFromReplacedLeader(t *testing.T) {
 	t.Parallel()
 	const s, never = time.Second, time.Hour
 	for name, tc := range map[string]struct {

@@ -19,13 +19,13 @@ func TestOnlyIssuedCertificatesAreReportedAsRefusedAdmins(t *testing.T) {
 		c.AdminRefused = func(admin *keyring.Admin, _ net.Addr, _ error) { refused <- admin.ID }
 	}, map[string]peer.Policy{peer.ProtoAdmin: peer.Admin})
 
-	revoked, expired := m.admin("a1", "ana", soon()), m.admin("a2", "bob", time.Now().Add(-time.Hour))
+	revoked, expired := m.admin("a1", "ana", inOneHour()), m.admin("a2", "bob", time.Now().Add(-time.Hour))
 	m.admins["a1"].RevokedAt = time.Now()
 	m.publish()
 	contents := m.Snapshot().Contents
 	contents.Authorities = map[string]*keyring.Authority{"1": {Certificate: m.ca}}
 	m.view.Store(keyring.NewSnapshot(m.Snapshot().Revision, contents))
-	fromOtherCA := newMesh(t).issue(revoked.PrivateKey.(ed25519.PrivateKey), "/admin/ana", soon())
+	fromOtherCA := newMesh(t).issue(revoked.PrivateKey.(ed25519.PrivateKey), "/admin/ana", inOneHour())
 
 	// The port reports a refusal before it closes the connection.
 	for cert, want := range map[*tls.Certificate]string{revoked: "a1", expired: "a2", fromOtherCA: ""} {
@@ -35,7 +35,7 @@ func TestOnlyIssuedCertificatesAreReportedAsRefusedAdmins(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		ended(t, conn)
+		waitForClose(t, conn)
 		_, _ = io.Copy(io.Discard, conn.(*tls.Conn).NetConn())
 		conn.Close()
 

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
+func TestReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("plant", keyring.RoleProxy)
@@ -48,22 +48,22 @@ func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
 		t.Fatal(err)
 	}
 	greeting := make([]byte, 1)
-	if _, err := io.ReadFull(outside, greeting); err != nil || greeting[0] != 'y' || echoes(outside) != nil {
+	if _, err := io.ReadFull(outside, greeting); err != nil || greeting[0] != 'y' || checkEcho(outside) != nil {
 		t.Fatalf("greeting = %q, error %v; want \"y\" and a working echo on the adopted connection", greeting, err)
 	}
 
 	c, err := m.dialer(m.node("us", keyring.RoleProxy)).Dial(t.Context(), peer.ProtoReverse, "eu", eu.addr)
 	if err == nil { // a proxy that is not a dial-out node sees the refusal only when it reads
-		ended(t, c)
+		waitForClose(t, c)
 		c.Close()
 	}
 
 	m.setState("eu", keyring.NodeRevoked)
 	dialer.Recheck()
-	ended(t, outside)
+	waitForClose(t, outside)
 
 	inside, _, ap := connect("ap", keyring.RoleProxy)
 	m.setState("plant", keyring.NodeRevoked)
 	ap.Recheck()
-	ended(t, inside)
+	waitForClose(t, inside)
 }

@@ -42,7 +42,7 @@ func request(t *testing.T, key ed25519.PrivateKey) *x509.CertificateRequest {
 // Certificates from the mesh's real CA must work everywhere: for a joining node that pinned the root before
 // it was rotated, between nodes, and for `grpcurl -cacert root.pem -cert ana.pem -key ana.key -authority
 // <node id>`.
-func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
+func TestCertificatesFromRotatedCAWorkForAllClients(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	first, firstKey := m.authority()

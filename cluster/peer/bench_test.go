@@ -42,7 +42,7 @@ func BenchmarkDial(b *testing.B) {
 		if err != nil {
 			b.Fatal(err)
 		}
-		if err := echoes(c); err != nil {
+		if err := checkEcho(c); err != nil {
 			b.Fatal(err)
 		}
 		c.Close()

@@ -32,15 +32,15 @@ func TestEntranceConnectionsEvictOnlyEachOther(t *testing.T) {
 	var conns []*peer.Conn
 	for _, via := range []peer.Via{nil, via, via} {
 		c, err := peer.Pinned{Pin: m.pin(), Via: via}.Dial(t.Context(), p.addr)
-		if err != nil || echoes(c) != nil {
+		if err != nil || checkEcho(c) != nil {
 			t.Fatalf("dial or echo failed: %v", err)
 		}
 		defer c.Close()
 		conns = append(conns, c)
 	}
 
-	ended(t, conns[1])
-	if err := echoes(conns[0]); err != nil {
+	waitForClose(t, conns[1])
+	if err := checkEcho(conns[0]); err != nil {
 		t.Errorf("the direct connection failed, want it not evicted by entrance connections: %v", err)
 	}
 }

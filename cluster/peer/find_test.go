@@ -13,14 +13,14 @@ import (
 )
 
 // fakeNetwork is a network in which the test decides which port listens at which address.
-type places struct {
+type fakeNetwork struct {
 	mu     sync.Mutex
 	at     map[string]*port    // listener by address; a nil port drops all packets
 	names  map[string][]string // DNS records, by host name
 	dialed []string
 }
 
-func (p *places) dial(ctx context.Context, network, addr string) (net.Conn, error) {
+func (p *fakeNetwork) dial(ctx context.Context, network, addr string) (net.Conn, error) {
 	p.mu.Lock()
 	p.dialed = append(p.dialed, addr)
 	there, known := p.at[addr]
@@ -35,14 +35,14 @@ func (p *places) dial(ctx context.Context, network, addr string) (net.Conn, erro
 	return new(net.Dialer).DialContext(ctx, network, there.addr)
 }
 
-func (p *places) lookup(_ context.Context, host string) ([]string, error) {
+func (p *fakeNetwork) lookup(_ context.Context, host string) ([]string, error) {
 	if ips := p.names[host]; ips != nil {
 		return ips, nil
 	}
 	return nil, &net.DNSError{Err: "no such host", Name: host, IsNotFound: true}
 }
 
-func TestANodeThatMovedIsFound(t *testing.T) {
+func TestDialerFindsNodeAfterAddressChange(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("c1", keyring.RoleControl)
@@ -83,7 +83,7 @@ func TestANodeThatMovedIsFound(t *testing.T) {
 			if tc.node == "" {
 				tc.node = "c2"
 			}
-			net := &places{at: tc.at, names: tc.names}
+			net := &fakeNetwork{at: tc.at, names: tc.names}
 			d, err := peer.NewDialer(peer.DialConfig{
 				Identity: identity(t, cert), Trust: m, Timeout: patience, NetDial: net.dial, LookupHost: net.lookup,
 				Addresses: func(string) []string { return tc.addresses },
@@ -92,7 +92,7 @@ func TestANodeThatMovedIsFound(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			err = try(t, d, peer.ProtoRaft, tc.node, "10.0.0.2:7443")
+			err = dialAndEcho(t, d, peer.ProtoRaft, tc.node, "10.0.0.2:7443")
 			if tc.want == 0 && err != nil || tc.want != 0 && !fault.Is(err, tc.want) {
 				t.Errorf("dial: got error %v, want kind %v", err, tc.want)
 			}
@@ -102,13 +102,13 @@ func TestANodeThatMovedIsFound(t *testing.T) {
 
 // A starting node knows only old addresses. Gossip provides the new ones while the dial still waits for a
 // response.
-func TestANodeIsFoundWhenItsAddressBecomesKnown(t *testing.T) {
+func TestPendingDialUsesNewlyLearnedAddress(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("c1", keyring.RoleControl)
 	serves := map[string]peer.Policy{peer.ProtoRaft: peer.ControlNode}
 	moved := m.port(m.node("c2", keyring.RoleControl), nil, serves)
-	net := &places{at: map[string]*port{"10.0.0.2:7443": nil, "10.0.0.9:7443": moved}}
+	net := &fakeNetwork{at: map[string]*port{"10.0.0.2:7443": nil, "10.0.0.9:7443": moved}}
 
 	var searches atomic.Int64
 	d, err := peer.NewDialer(peer.DialConfig{
@@ -124,7 +124,7 @@ func TestANodeIsFoundWhenItsAddressBecomesKnown(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); err != nil {
+	if err := dialAndEcho(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); err != nil {
 		t.Errorf("dial failed, want it to reach the node at its new address: %v", err)
 	}
 }
@@ -136,7 +136,7 @@ func TestSearchForDownNodeIsRateLimited(t *testing.T) {
 	cert := m.node("c1", keyring.RoleControl)
 	m.node("c2", keyring.RoleControl)
 
-	net := &places{}
+	net := &fakeNetwork{}
 	d, err := peer.NewDialer(peer.DialConfig{
 		Identity: identity(t, cert), Trust: m, Timeout: patience, NetDial: net.dial,
 		Addresses: func(string) []string { return []string{"10.0.0.9:7443"} },
@@ -147,7 +147,7 @@ func TestSearchForDownNodeIsRateLimited(t *testing.T) {
 
 	const dials = 1000
 	for range dials {
-		if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); !fault.Is(err, fault.Unavailable) {
+		if err := dialAndEcho(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); !fault.Is(err, fault.Unavailable) {
 			t.Fatalf("dial of the down node: got error %v, want Unavailable", err)
 		}
 	}
@@ -164,7 +164,7 @@ func TestDiscoveredAddressIsCachedUntilNodeLeaves(t *testing.T) {
 	cert := m.node("c1", keyring.RoleControl)
 	moved := m.port(m.node("c2", keyring.RoleControl), nil,
 		map[string]peer.Policy{peer.ProtoRaft: peer.ControlNode})
-	net := &places{at: map[string]*port{"10.0.0.2:7443": nil, "10.0.0.9:7443": moved}}
+	net := &fakeNetwork{at: map[string]*port{"10.0.0.2:7443": nil, "10.0.0.9:7443": moved}}
 
 	var known atomic.Value
 	known.Store([]string{"10.0.0.9:7443"})
@@ -177,7 +177,7 @@ func TestDiscoveredAddressIsCachedUntilNodeLeaves(t *testing.T) {
 	}
 
 	for range 3 {
-		if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); err != nil {
+		if err := dialAndEcho(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); err != nil {
 			t.Fatal(err)
 		}
 		known.Store([]string(nil))
@@ -188,7 +188,7 @@ func TestDiscoveredAddressIsCachedUntilNodeLeaves(t *testing.T) {
 	m.setState("c2", keyring.NodeLeft)
 	d.Recheck()
 	m.setState("c2", keyring.NodeActive)
-	if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.3:7443"); !fault.Is(err, fault.Unavailable) {
+	if err := dialAndEcho(t, d, peer.ProtoRaft, "c2", "10.0.0.3:7443"); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("dial after the node had left: got error %v, want Unavailable", err)
 	}
 }

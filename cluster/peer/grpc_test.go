@@ -87,7 +87,7 @@ func call(t *testing.T, c healthv1.HealthClient, options ...grpc.CallOption) err
 	return err
 }
 
-func TestRPCAmongNodes(t *testing.T) {
+func TestRPCBetweenNodesEnforcesQuarantine(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	s := m.service("c1", map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode})
@@ -129,11 +129,11 @@ func TestRPCAmongNodes(t *testing.T) {
 	waittest.Eventually(t, "the released node can make calls again", func() bool { return call(t, c) == nil })
 }
 
-func TestRPCByAnAdministratorWithPlainTLS(t *testing.T) {
+func TestAdminProtocolAcceptsAdminsButNotNodes(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	s := m.service("c1", map[string]peer.Policy{peer.ProtoAdmin: peer.Admin})
-	cert := m.admin("a1", "ana", soon())
+	cert := m.admin("a1", "ana", inOneHour())
 	bundle := peer.Bundle{Roots: m.roots(), TrustDomain: trustDomain}
 
 	d, err := peer.NewDialer(peer.DialConfig{Timeout: patience, Identity: identity(t, cert),
@@ -187,11 +187,11 @@ func TestJoinerTrustsOnlyPinnedRoot(t *testing.T) {
 	m, other := newMesh(t), newMesh(t)
 	key := m.node("c1", keyring.RoleControl).PrivateKey.(ed25519.PrivateKey)
 	join := map[string]peer.Policy{peer.ProtoJoin: peer.Nobody}
-	forged := other.issue(newKey(), "/control/r1/c1", soon())
+	forged := other.issue(newKey(), "/control/r1/c1", inOneHour())
 	forged.Certificate = append(forged.Certificate, m.ca.Raw) // the chain includes the pinned root, which did not sign the leaf
-	bare := m.issue(key, "/control/r1/c1", soon())
+	bare := m.issue(key, "/control/r1/c1", inOneHour())
 	bare.Certificate = bare.Certificate[:1]
-	long := m.issue(key, "/control/r1/c1", soon())
+	long := m.issue(key, "/control/r1/c1", inOneHour())
 	for range 8 {
 		long.Certificate = append(long.Certificate, m.ca.Raw)
 	}
@@ -200,17 +200,17 @@ func TestJoinerTrustsOnlyPinnedRoot(t *testing.T) {
 		server *port
 		want   fault.Kind
 	}{
-		"plain node":    {m.port(m.issue(key, "/node/r1/c1", soon()), nil, join), fault.Unauthenticated},
-		"administrator": {m.port(m.issue(key, "/admin/c1", soon()), nil, join), fault.Unauthenticated},
+		"plain node":    {m.port(m.issue(key, "/node/r1/c1", inOneHour()), nil, join), fault.Unauthenticated},
+		"administrator": {m.port(m.issue(key, "/admin/c1", inOneHour()), nil, join), fault.Unauthenticated},
 		"expired": {m.port(m.issue(key, "/control/r1/c1", time.Now().Add(-72*time.Hour)),
 			nil, join), fault.Unauthenticated},
-		"another mesh": {m.port(other.issue(newKey(), "/control/r1/c1", soon()), nil, join),
+		"another mesh": {m.port(other.issue(newKey(), "/control/r1/c1", inOneHour()), nil, join),
 			fault.Unauthenticated},
 		"root that signed nothing": {m.port(forged, nil, join), fault.Unauthenticated},
 		"root not sent":            {m.port(bare, nil, join), fault.Unauthenticated},
-		"no SPIFFE ID":             {m.port(m.issue(key, "", soon()), nil, join), fault.Unauthenticated},
+		"no SPIFFE ID":             {m.port(m.issue(key, "", inOneHour()), nil, join), fault.Unauthenticated},
 		"too long a chain":         {m.port(long, nil, join), fault.Unauthenticated},
-		"no join there":            {m.port(m.issue(key, "/control/r1/c1", soon()), nil, nil), fault.Unavailable},
+		"no join there":            {m.port(m.issue(key, "/control/r1/c1", inOneHour()), nil, nil), fault.Unavailable},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -225,7 +225,7 @@ func TestJoinerTrustsOnlyPinnedRoot(t *testing.T) {
 	}
 }
 
-func TestABundleVerifiesByChainUntilThereIsAView(t *testing.T) {
+func TestDialerWithoutViewVerifiesServerAgainstBundle(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	mesh := map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode}
@@ -271,7 +271,7 @@ func TestABundleVerifiesByChainUntilThereIsAView(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			err = try(t, d, peer.ProtoMesh, tc.node, tc.server.addr)
+			err = dialAndEcho(t, d, peer.ProtoMesh, tc.node, tc.server.addr)
 			if tc.ok && err != nil || !tc.ok && !fault.Is(err, tc.want) {
 				t.Fatalf("dial: got error %v, want success = %v or else kind %v", err, tc.ok, tc.want)
 			}
@@ -279,7 +279,7 @@ func TestABundleVerifiesByChainUntilThereIsAView(t *testing.T) {
 	}
 }
 
-func TestRaftStream(t *testing.T) {
+func TestRaftStreamDialsAndAuthenticatesPeers(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	raft := func(id string) (*peer.Stream, string) {

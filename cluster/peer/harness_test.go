@@ -120,7 +120,7 @@ func (m *mesh) issue(key ed25519.PrivateKey, path string, until time.Time) *tls.
 	return &tls.Certificate{Certificate: [][]byte{der, m.ca.Raw}, PrivateKey: key}
 }
 
-func soon() time.Time { return time.Now().Add(time.Hour) }
+func inOneHour() time.Time { return time.Now().Add(time.Hour) }
 
 // node enrolls a node in region r1 and returns its certificate.
 func (m *mesh) node(id string, roles ...keyring.Role) *tls.Certificate {
@@ -137,7 +137,7 @@ func (m *mesh) node(id string, roles ...keyring.Role) *tls.Certificate {
 	m.nodes[id] = n
 	m.mu.Unlock()
 	m.publish()
-	return m.issue(key, "/"+kind+"/r1/"+id, soon())
+	return m.issue(key, "/"+kind+"/r1/"+id, inOneHour())
 }
 
 func (m *mesh) admin(id, name string, expires time.Time) *tls.Certificate {
@@ -148,7 +148,7 @@ func (m *mesh) admin(id, name string, expires time.Time) *tls.Certificate {
 		ExpiresAt: expires}
 	m.mu.Unlock()
 	m.publish()
-	return m.issue(key, "/admin/"+name, soon())
+	return m.issue(key, "/admin/"+name, inOneHour())
 }
 
 func (m *mesh) pin() [32]byte { return keyring.Pin(m.ca) }
@@ -248,7 +248,7 @@ func (m *mesh) dialer(cert *tls.Certificate) *peer.Dialer {
 
 // checkEcho returns nil if both ends admit the connection. It has to read, because with TLS 1.3 a client
 // learns of a refusal only on its first read.
-func echoes(c net.Conn) error {
+func checkEcho(c net.Conn) error {
 	_ = c.SetDeadline(time.Now().Add(patience))
 	if _, err := c.Write([]byte("ping")); err != nil {
 		return err
@@ -264,18 +264,18 @@ func echoes(c net.Conn) error {
 }
 
 // dialAndEcho dials the node and checks that the connection echoes.
-func try(t *testing.T, d *peer.Dialer, proto, node, addr string) error {
+func dialAndEcho(t *testing.T, d *peer.Dialer, proto, node, addr string) error {
 	t.Helper()
 	c, err := d.Dial(t.Context(), proto, node, addr)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	return echoes(c)
+	return checkEcho(c)
 }
 
 // waitForClose waits until the other end has closed c.
-func ended(t *testing.T, c net.Conn) {
+func waitForClose(t *testing.T, c net.Conn) {
 	t.Helper()
 	_ = c.SetReadDeadline(time.Now().Add(patience))
 	_, err := c.Read(make([]byte, 1))

@@ -12,20 +12,20 @@ import (
 
 // A lingering connection stays open so that the peer can be told that it was revoked. It no longer
 // authorizes any request.
-func TestALingeringConnectionAdmitsNothing(t *testing.T) {
+func TestLingeringConnectionStaysOpenButIsDenied(t *testing.T) {
 	t.Parallel()
-	m, server, d, c := lingering(t, time.Hour)
+	m, server, d, c := lingeringConn(t, time.Hour)
 
 	m.setState("n1", keyring.NodeRevoked)
 	server.Recheck()
 	server.Recheck()
-	if err := echoes(c); err != nil {
+	if err := checkEcho(c); err != nil {
 		t.Errorf("the connection failed after the revocation, want it to linger: %v", err)
 	}
 	if _, err := (<-server.accepted).Peer(); !fault.Is(err, fault.Denied) {
 		t.Errorf("Peer() of the lingering connection: got error %v, want Denied", err)
 	}
-	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err == nil {
+	if err := dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr); err == nil {
 		t.Error("a revoked node opened a new connection, want it refused")
 	}
 }
@@ -33,7 +33,7 @@ func TestALingeringConnectionAdmitsNothing(t *testing.T) {
 // Every new view triggers a recheck. The rechecks must not extend the linger period.
 func TestLingeringConnectionClosesDespiteRechecks(t *testing.T) {
 	t.Parallel()
-	m, server, _, c := lingering(t, 50*time.Millisecond)
+	m, server, _, c := lingeringConn(t, 50*time.Millisecond)
 	m.setState("n1", keyring.NodeRevoked)
 
 	over := make(chan struct{})
@@ -53,11 +53,11 @@ func TestLingeringConnectionClosesDespiteRechecks(t *testing.T) {
 	defer rechecking.Wait()
 	defer close(over)
 
-	ended(t, c)
+	waitForClose(t, c)
 }
 
 // lingeringConn opens a connection from n1 to a server that lets it linger for d after a revocation.
-func lingering(t *testing.T, d time.Duration) (*mesh, *port, *peer.Dialer, *peer.Conn) {
+func lingeringConn(t *testing.T, d time.Duration) (*mesh, *port, *peer.Dialer, *peer.Conn) {
 	t.Helper()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), func(c *peer.Config) {

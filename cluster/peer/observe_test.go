@@ -37,7 +37,7 @@ func TestDialerObservesOnlyNetworkOutcomes(t *testing.T) {
 	} {
 		got := ""
 		d := must.Get(peer.NewDialer(peer.DialConfig{Identity: self, Trust: m, Timeout: patience,
-			NetDial: (&places{at: tc.at}).dial,
+			NetDial: (&fakeNetwork{at: tc.at}).dial,
 			Observe: func(node string, roundTrip time.Duration, err error) {
 				got = "failure"
 				if err == nil && node == "c2" && roundTrip > 0 {

@@ -47,7 +47,7 @@ func TestAdmissionByProtocolAndPeer(t *testing.T) {
 	}
 	private := m.node("n2", keyring.RoleProxy)
 	m.nodes["n2"].Private = true
-	revokedAdmin := m.admin("a2", "bob", soon())
+	revokedAdmin := m.admin("a2", "bob", inOneHour())
 	m.admins["a2"].RevokedAt = time.Now()
 	m.publish()
 
@@ -60,7 +60,7 @@ func TestAdmissionByProtocolAndPeer(t *testing.T) {
 		"proxy": {m.node("n1", keyring.RoleProxy),
 			"iapmesh-join/1 iapmesh-mesh/1 known proxies"},
 		"private proxy":          {private, "iapmesh-join/1 iapmesh-mesh/1 known"},
-		"administrator":          {m.admin("a1", "ana", soon()), "iapmesh-join/1 h2"},
+		"administrator":          {m.admin("a1", "ana", inOneHour()), "iapmesh-join/1 h2"},
 		"no certificate":         {nil, "iapmesh-join/1"},
 		"revoked administrator":  {revokedAdmin, "iapmesh-join/1"},
 		"expired administrator":  {m.admin("a3", "eve", now.Add(-2*time.Minute)), "iapmesh-join/1"},
@@ -72,24 +72,24 @@ func TestAdmissionByProtocolAndPeer(t *testing.T) {
 		"quarantined":              {inState("s3", keyring.NodeQuarantined), "iapmesh-join/1 known"},
 		"revoked":                  {inState("s4", keyring.NodeRevoked), "iapmesh-join/1 known"},
 		"left":                     {inState("s5", keyring.NodeLeft), "iapmesh-join/1 known"},
-		"chains but has no record": {m.issue(stranger, "/control/r1/c1", soon()), "iapmesh-join/1"},
-		"plain node, control's ID": {m.issue(plainKey, "/control/r1/c1", soon()), "iapmesh-join/1"},
-		"plain node, control's kind": {m.issue(plainKey, "/control/r1/n9", soon()),
+		"chains but has no record": {m.issue(stranger, "/control/r1/c1", inOneHour()), "iapmesh-join/1"},
+		"plain node, control's ID": {m.issue(plainKey, "/control/r1/c1", inOneHour()), "iapmesh-join/1"},
+		"plain node, control's kind": {m.issue(plainKey, "/control/r1/n9", inOneHour()),
 			"iapmesh-join/1 iapmesh-mesh/1 known proxies"},
-		"another node's ID":  {m.issue(plainKey, "/node/r1/n1", soon()), "iapmesh-join/1"},
-		"administrator's ID": {m.issue(plainKey, "/admin/ana", soon()), "iapmesh-join/1"},
-		"no SPIFFE ID":       {m.issue(plainKey, "", soon()), "iapmesh-join/1"},
-		"longer SPIFFE path": {m.issue(plainKey, "/node/r1/n9/x", soon()), "iapmesh-join/1"},
+		"another node's ID":  {m.issue(plainKey, "/node/r1/n1", inOneHour()), "iapmesh-join/1"},
+		"administrator's ID": {m.issue(plainKey, "/admin/ana", inOneHour()), "iapmesh-join/1"},
+		"no SPIFFE ID":       {m.issue(plainKey, "", inOneHour()), "iapmesh-join/1"},
+		"longer SPIFFE path": {m.issue(plainKey, "/node/r1/n9/x", inOneHour()), "iapmesh-join/1"},
 		"expired, by record": {m.issue(plainKey, "/node/r1/n9", time.Now().Add(-72*time.Hour)),
 			"iapmesh-join/1 iapmesh-mesh/1 known proxies"},
-		"other CA, key on record": {foreign.issue(foreignKey, "/node/r1/n8", soon()),
+		"other CA, key on record": {foreign.issue(foreignKey, "/node/r1/n8", inOneHour()),
 			"iapmesh-join/1 iapmesh-mesh/1 known"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			d := m.dialer(tc.cert)
 			for proto := range allProtos {
-				err := try(t, d, proto, "c1", server.addr)
+				err := dialAndEcho(t, d, proto, "c1", server.addr)
 				admitted := strings.Contains(" "+tc.wants+" ", " "+proto+" ")
 				if admitted && err != nil {
 					t.Errorf("protocol %s refused the peer, want it admitted: %v", proto, err)
@@ -110,7 +110,7 @@ func TestServerIsVerifiedAgainstNodeRecord(t *testing.T) {
 		peer.ProtoProxy: peer.AnyNode}
 	plain := m.port(m.node("n1", keyring.RoleProxy), nil, serves)
 	control := m.port(m.node("c2", keyring.RoleControl), nil, serves)
-	impostor := m.port(m.issue(newKey(), "/control/r1/c2", soon()),
+	impostor := m.port(m.issue(newKey(), "/control/r1/c2", inOneHour()),
 		nil, map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode})
 	gone := m.port(m.node("c3", keyring.RoleControl), nil, map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode})
 	m.setState("c3", keyring.NodeQuarantined)
@@ -139,7 +139,7 @@ func TestServerIsVerifiedAgainstNodeRecord(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			err := try(t, m.dialer(client), tc.proto, tc.node, tc.server.addr) // a new dialer, which has no cached addresses
+			err := dialAndEcho(t, m.dialer(client), tc.proto, tc.node, tc.server.addr) // a new dialer, which has no cached addresses
 			if tc.ok && err != nil {
 				t.Fatal(err)
 			}
@@ -188,7 +188,7 @@ func TestInvalidTLSHandshakesAreRefused(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := echoes(c); err != nil { // any session ticket would have arrived by now
+			if err := checkEcho(c); err != nil { // any session ticket would have arrived by now
 				t.Fatal(err)
 			}
 			if c.ConnectionState().DidResume {
@@ -199,28 +199,28 @@ func TestInvalidTLSHandshakesAreRefused(t *testing.T) {
 	})
 }
 
-func TestRevokedWhileConnected(t *testing.T) {
+func TestRecheckClosesConnectionsOfRevokedPeers(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
 	victim := m.dialer(m.node("n1", keyring.RoleProxy))
 	other := m.dialer(m.node("n2", keyring.RoleProxy))
-	ana := m.dialer(m.admin("a1", "ana", soon()))
+	ana := m.dialer(m.admin("a1", "ana", inOneHour()))
 
 	cut, kept, admin := open(t, victim, peer.ProtoMesh, server), open(t, other, peer.ProtoMesh, server), open(t,
 		ana, peer.ProtoAdmin, server)
 
 	m.setState("n1", keyring.NodeRevoked)
 	server.Recheck()
-	ended(t, cut)
-	if err := echoes(kept); err != nil {
+	waitForClose(t, cut)
+	if err := checkEcho(kept); err != nil {
 		t.Fatalf("an unrelated node's connection failed, want it kept open: %v", err)
 	}
 
 	m.admins["a1"].RevokedAt = time.Now()
 	m.publish()
 	server.Recheck()
-	ended(t, admin)
+	waitForClose(t, admin)
 
 	m.setState("c1", keyring.NodeQuarantined)
 	other.Recheck()
@@ -240,7 +240,7 @@ func open(t *testing.T, d *peer.Dialer, proto string, server *port) *peer.Conn {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { c.Close() })
-	if err := echoes(c); err != nil {
+	if err := checkEcho(c); err != nil {
 		t.Fatal(err)
 	}
 	return c
@@ -264,7 +264,7 @@ func TestStalledHandshakesDoNotBlockOthers(t *testing.T) {
 	}
 
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
-	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
+	if err := dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
 		t.Fatalf("a legitimate peer failed to connect among 200 half-open connections: %v", err)
 	}
 	if n := metric(t, registry, "iapmesh_peer_evicted_total"); n < 100 {
@@ -282,7 +282,7 @@ func TestConcurrentHandshakesDoNotEvictEachOther(t *testing.T) {
 	var nodes sync.WaitGroup
 	for range 40 {
 		nodes.Go(func() {
-			if err := try(t, d, peer.ProtoMesh, "", server.addr); err != nil {
+			if err := dialAndEcho(t, d, peer.ProtoMesh, "", server.addr); err != nil {
 				t.Errorf("concurrent dial failed: %v", err)
 			}
 		})
@@ -290,7 +290,7 @@ func TestConcurrentHandshakesDoNotEvictEachOther(t *testing.T) {
 	nodes.Wait()
 }
 
-func TestAStalledHandshakeTimesOut(t *testing.T) {
+func TestStalledHandshakeTimesOut(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl),
@@ -300,7 +300,7 @@ func TestAStalledHandshakeTimesOut(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	ended(t, c)
+	waitForClose(t, c)
 }
 
 func TestAnonymousConnectionsAreBounded(t *testing.T) {
@@ -317,14 +317,14 @@ func TestAnonymousConnectionsAreBounded(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		if err := echoes(c); err != nil {
+		if err := checkEcho(c); err != nil {
 			t.Fatal(err)
 		}
 		conns = append(conns, c)
 	}
 
-	ended(t, conns[0])
-	if err := echoes(conns[2]); err != nil {
+	waitForClose(t, conns[0])
+	if err := checkEcho(conns[2]); err != nil {
 		t.Errorf("the newest anonymous connection failed, want only the oldest evicted: %v", err)
 	}
 
@@ -335,7 +335,7 @@ func TestAnonymousConnectionsAreBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	ended(t, c)
+	waitForClose(t, c)
 }
 
 // A removed node loses its existing connections. It may open new ones for the few protocols that still
@@ -352,14 +352,14 @@ func TestRemovedNodeIsTreatedAsAnonymous(t *testing.T) {
 	m.setState("n1", keyring.NodeRevoked)
 	server.Recheck()
 	for _, c := range trusted {
-		ended(t, c)
+		waitForClose(t, c)
 	}
 
 	first := dial()
 	second := dial()
-	ended(t, first)
+	waitForClose(t, first)
 	server.Recheck()
-	if err := echoes(second); err != nil {
+	if err := checkEcho(second); err != nil {
 		t.Errorf("the removed node's newest connection failed, want only the older one evicted: %v", err)
 	}
 }
@@ -374,28 +374,28 @@ func TestVerifiedConnectionsAreBounded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := echoes(first); err != nil {
+	if err := checkEcho(first); err != nil {
 		t.Fatal(err)
 	}
 
-	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err == nil {
+	if err := dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr); err == nil {
 		t.Fatal("a second connection was admitted with MaxConns = 1, want it refused")
 	}
-	if err := try(t, d, "known", "c1", server.addr); err != nil {
+	if err := dialAndEcho(t, d, "known", "c1", server.addr); err != nil {
 		t.Errorf("connection for another protocol failed, want a separate limit: %v", err)
 	}
-	if err := try(t, d, "proxies", "c1", server.addr); err != nil {
+	if err := dialAndEcho(t, d, "proxies", "c1", server.addr); err != nil {
 		t.Errorf("connection for the proxies' protocol failed, want a separate limit: %v", err)
 	}
-	if err := echoes(first); err != nil {
+	if err := checkEcho(first); err != nil {
 		t.Errorf("the first connection failed, want it kept open: %v", err)
 	}
 
 	first.Close()
-	waittest.Eventually(t, "a new connection is admitted", func() bool { return try(t, d, peer.ProtoMesh, "c1", server.addr) == nil })
+	waittest.Eventually(t, "a new connection is admitted", func() bool { return dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr) == nil })
 }
 
-func TestWithoutAViewNobodyIsAdmitted(t *testing.T) {
+func TestPortWithoutViewAdmitsOnlyJoins(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("n1", keyring.RoleProxy)
@@ -403,7 +403,7 @@ func TestWithoutAViewNobodyIsAdmitted(t *testing.T) {
 	d := m.dialer(cert)
 
 	m.view.Store(nil)
-	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); !fault.Is(err, fault.Unavailable) {
+	if err := dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("dial without a view or a bundle: got error %v, want Unavailable", err)
 	}
 
@@ -414,10 +414,10 @@ func TestWithoutAViewNobodyIsAdmitted(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := try(t, bundled, peer.ProtoMesh, "c1", server.addr); err == nil {
+	if err := dialAndEcho(t, bundled, peer.ProtoMesh, "c1", server.addr); err == nil {
 		t.Error("a server without a view admitted a node, want it refused")
 	}
-	if err := try(t, bundled, peer.ProtoJoin, "c1", server.addr); err != nil {
+	if err := dialAndEcho(t, bundled, peer.ProtoJoin, "c1", server.addr); err != nil {
 		t.Errorf("join connection failed, want it to work without a view: %v", err)
 	}
 }
@@ -430,7 +430,7 @@ func TestRenewalSwapsTheCertificate(t *testing.T) {
 	server := m.port(nil, func(c *peer.Config) { c.Identity = id }, allProtos)
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
 
-	next := m.issue(first.PrivateKey.(ed25519.PrivateKey), "/control/r1/c1", soon())
+	next := m.issue(first.PrivateKey.(ed25519.PrivateKey), "/control/r1/c1", inOneHour())
 	if err := id.Set(next); err != nil {
 		t.Fatal(err)
 	}
@@ -465,7 +465,7 @@ func TestListenRejectsInvalidPolicyAndDuplicateProtocol(t *testing.T) {
 	}
 }
 
-func TestAClosedListenerRefusesItsProtocolOnly(t *testing.T) {
+func TestClosedListenerRefusesOnlyItsOwnProtocol(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil,
@@ -483,20 +483,20 @@ func TestAClosedListenerRefusesItsProtocolOnly(t *testing.T) {
 	defer waiting.Close()
 
 	l.Close()
-	ended(t, waiting)
+	waitForClose(t, waiting)
 	if _, err := l.Accept(); err == nil {
 		t.Error("Accept on a closed listener succeeded, want an error")
 	}
 
-	if err := try(t, d, "extra", "c1", server.addr); err == nil {
+	if err := dialAndEcho(t, d, "extra", "c1", server.addr); err == nil {
 		t.Error("dial of the closed listener's protocol succeeded, want it refused")
 	}
-	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
+	if err := dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
 		t.Errorf("dial of another protocol failed, want it unaffected: %v", err)
 	}
 }
 
-func TestConcurrentDials(t *testing.T) {
+func TestDialsSucceedDuringConcurrentRechecks(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
@@ -505,7 +505,7 @@ func TestConcurrentDials(t *testing.T) {
 	var wg sync.WaitGroup
 	for range 40 {
 		wg.Go(func() {
-			if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
+			if err := dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
 				t.Errorf("concurrent dial failed: %v", err)
 			}
 		})

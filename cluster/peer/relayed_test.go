@@ -13,7 +13,7 @@ import (
 )
 
 // relayFixture is a site proxy with an idle reverse connection to a relay. The test acts as the relay.
-type relayScene struct {
+type relayFixture struct {
 	*mesh
 	site            *port
 	served          net.Listener
@@ -23,9 +23,9 @@ type relayScene struct {
 
 var callerAddress = netip.MustParseAddrPort("192.0.2.7:4711")
 
-func newRelayScene(t *testing.T, relayRole keyring.Role) *relayScene {
+func newRelayFixture(t *testing.T, relayRole keyring.Role) *relayFixture {
 	t.Helper()
-	s := &relayScene{mesh: newMesh(t)}
+	s := &relayFixture{mesh: newMesh(t)}
 	cert := s.node("plant", keyring.RoleProxy)
 	s.nodes["plant"].Addresses.DialOut = true
 	s.site, s.siteDialer = s.port(cert, nil, map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode}), s.dialer(cert)
@@ -50,7 +50,7 @@ func newRelayScene(t *testing.T, relayRole keyring.Role) *relayScene {
 
 // call makes the site adopt the reverse connection for ProtoProxy, and performs the caller's handshake over
 // it.
-func (s *relayScene) call(d *peer.Dialer, over net.Conn, proto, node string) (*peer.Conn, error) {
+func (s *relayFixture) call(d *peer.Dialer, over net.Conn, proto, node string) (*peer.Conn, error) {
 	s.t.Helper()
 	if err := s.site.AdoptRelayed(s.inside, peer.ProtoProxy, []byte("y"), callerAddress); err != nil {
 		s.t.Fatal(err)
@@ -62,13 +62,13 @@ func (s *relayScene) call(d *peer.Dialer, over net.Conn, proto, node string) (*p
 }
 
 // tappedConn is a malicious relay's connection. It records the caller's bytes, and can corrupt them.
-type tapped struct {
+type tappedConn struct {
 	net.Conn
 	seen    bytes.Buffer
 	changes bool
 }
 
-func (c *tapped) Write(p []byte) (int, error) {
+func (c *tappedConn) Write(p []byte) (int, error) {
 	c.seen.Write(p)
 	if c.changes {
 		p = bytes.Clone(p)
@@ -79,8 +79,8 @@ func (c *tapped) Write(p []byte) (int, error) {
 
 func TestRelayCannotReadOrModifyTraffic(t *testing.T) {
 	t.Parallel()
-	s := newRelayScene(t, keyring.RoleProxy)
-	relay := &tapped{Conn: s.outside}
+	s := newRelayFixture(t, keyring.RoleProxy)
+	relay := &tappedConn{Conn: s.outside}
 	c, err := s.call(s.dialer(s.node("us", keyring.RoleProxy)), relay, peer.ProtoProxy, "plant")
 	if err != nil {
 		t.Fatal(err)
@@ -112,7 +112,7 @@ func TestRelayCannotReadOrModifyTraffic(t *testing.T) {
 	}
 }
 
-func TestBothEndsOfARelayedConnectionVerifyEachOther(t *testing.T) {
+func TestBothEndsOfRelayedConnectionVerifyEachOther(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		role        keyring.Role
@@ -126,25 +126,25 @@ func TestBothEndsOfARelayedConnectionVerifyEachOther(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newRelayScene(t, keyring.RoleProxy)
+			s := newRelayFixture(t, keyring.RoleProxy)
 			cert := s.node("us", tc.role)
 			s.nodes["us"].Private = tc.private
 			s.node("plant-2", keyring.RoleProxy)
 			if c, err := s.call(s.dialer(cert), s.outside, tc.proto, tc.node); err == nil {
-				ended(t, c) // with TLS 1.3, a client sees the refusal only on its first read
+				waitForClose(t, c) // with TLS 1.3, a client sees the refusal only on its first read
 			}
 		})
 	}
 
-	s := newRelayScene(t, keyring.RoleAggregator)
+	s := newRelayFixture(t, keyring.RoleAggregator)
 	if err := s.site.AdoptRelayed(s.inside, peer.ProtoProxy, nil, callerAddress); !fault.Is(err, fault.Denied) {
 		t.Errorf("AdoptRelayed from a relay that is not a proxy: got error %v, want Denied", err)
 	}
 }
 
-func TestAPrivateProxyCannotRelay(t *testing.T) {
+func TestPrivateProxyCannotRelay(t *testing.T) {
 	t.Parallel()
-	s := newRelayScene(t, keyring.RoleProxy)
+	s := newRelayFixture(t, keyring.RoleProxy)
 	s.nodes["relay"].Private = true
 	s.publish()
 	if err := s.site.AdoptRelayed(s.inside, peer.ProtoProxy, nil, callerAddress); !fault.Is(err, fault.Denied) {
@@ -157,7 +157,7 @@ func TestSourceCIDRsApplyToRelayedCallers(t *testing.T) {
 	for from, admitted := range map[netip.AddrPort]bool{
 		callerAddress: true, netip.MustParseAddrPort("198.51.100.7:4711"): false, {}: false,
 	} {
-		s := newRelayScene(t, keyring.RoleProxy)
+		s := newRelayFixture(t, keyring.RoleProxy)
 		us := s.dialer(s.node("us", keyring.RoleProxy))
 		s.nodes["us"].BoundKey = "office"
 		s.publish()
@@ -168,7 +168,7 @@ func TestSourceCIDRsApplyToRelayedCallers(t *testing.T) {
 		c, err := us.DialOver(t.Context(), s.outside, peer.ProtoMesh, "plant")
 		if err == nil {
 			defer c.Close()
-			err = echoes(c)
+			err = checkEcho(c)
 		}
 		if (err == nil) != admitted {
 			t.Errorf("caller at %s: got error %v, want admitted = %v", from, err, admitted)
@@ -177,12 +177,12 @@ func TestSourceCIDRsApplyToRelayedCallers(t *testing.T) {
 }
 
 // The relay does nothing in this test, so each end must close the connection by itself.
-func TestARevocationEndsARelayedConnection(t *testing.T) {
+func TestRevocationClosesRelayedConnection(t *testing.T) {
 	t.Parallel()
 	for _, revoked := range []string{"us", "relay", "plant"} {
 		t.Run(revoked, func(t *testing.T) {
 			t.Parallel()
-			s := newRelayScene(t, keyring.RoleProxy)
+			s := newRelayFixture(t, keyring.RoleProxy)
 			us := s.dialer(s.node("us", keyring.RoleProxy))
 			c, err := s.call(us, s.outside, peer.ProtoProxy, "plant")
 			if err != nil {
@@ -195,8 +195,8 @@ func TestARevocationEndsARelayedConnection(t *testing.T) {
 
 			s.setState(revoked, keyring.NodeRevoked)
 			map[string]func(){"us": s.site.Recheck, "relay": s.siteDialer.Recheck, "plant": us.Recheck}[revoked]()
-			ended(t, c)
-			ended(t, at)
+			waitForClose(t, c)
+			waitForClose(t, at)
 		})
 	}
 }

@@ -12,13 +12,13 @@ import (
 )
 
 // boundView is a view in which nodes are bound to provisioning keys.
-type bound struct {
+type boundView struct {
 	*mesh
 	keys map[string]*keyring.Key // guarded by mu
 	to   map[string]string       // key ID by node ID
 }
 
-func (b *bound) Snapshot() *keyring.Snapshot {
+func (b *boundView) Snapshot() *keyring.Snapshot {
 	contents := b.mesh.Snapshot().Contents
 	b.mu.Lock()
 	contents.Keys = b.keys
@@ -35,7 +35,7 @@ func (b *bound) Snapshot() *keyring.Snapshot {
 }
 
 // dialerFrom returns a dialer that connects from the given loopback address.
-func (m *mesh) from(t *testing.T, d peer.DialConfig, source string) *peer.Dialer {
+func (m *mesh) dialerFrom(t *testing.T, d peer.DialConfig, source string) *peer.Dialer {
 	t.Helper()
 	d.Trust, d.Timeout = m, patience
 	d.NetDial = func(ctx context.Context, network, addr string) (net.Conn, error) {
@@ -58,7 +58,7 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 	narrow, free, lost := m.node("n-narrow", keyring.RoleProxy), m.node("n-free",
 		keyring.RoleProxy), m.node("n-lost", keyring.RoleProxy)
 	inside := &keyring.Key{ID: "inside", SourceCIDRs: []netip.Prefix{netip.MustParsePrefix("127.0.0.2/31")}}
-	view := &bound{
+	view := &boundView{
 		mesh: m, keys: map[string]*keyring.Key{"inside": inside, "open": {ID: "open"}},
 		to: map[string]string{"n-server": "inside", "n-narrow": "inside", "n-free": "open", "n-lost": "gone"},
 	}
@@ -67,12 +67,12 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 		map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode, peer.ProtoAudit: peer.AnyNode,
 			peer.ProtoJoin: peer.Nobody})
 	dial := func(cert *peer.Identity, source, proto string) (*peer.Conn, error) {
-		c, err := m.from(t, peer.DialConfig{Identity: cert}, source).Dial(t.Context(), proto, "n-server", p.addr)
+		c, err := m.dialerFrom(t, peer.DialConfig{Identity: cert}, source).Dial(t.Context(), proto, "n-server", p.addr)
 		if err != nil {
 			return nil, err
 		}
 		t.Cleanup(func() { c.Close() })
-		return c, echoes(c)
+		return c, checkEcho(c)
 	}
 
 	for name, tc := range map[string]struct {
@@ -112,8 +112,8 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 	view.mu.Unlock()
 	p.Recheck()
 
-	ended(t, open)
-	if err := echoes(stays); err != nil {
+	waitForClose(t, open)
+	if err := checkEcho(stays); err != nil {
 		t.Errorf("the connection of a node with another key failed, want it kept open: %v", err)
 	}
 }

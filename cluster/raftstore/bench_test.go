@@ -21,22 +21,22 @@ import (
 type slowConn struct {
 	net.Conn
 	delay    time.Duration
-	out      chan late
+	out      chan delayedData
 	in       *io.PipeReader
 	once     sync.Once
 	finished chan struct{}
 }
 
-type late struct {
+type delayedData struct {
 	at    time.Time
 	bytes []byte
 }
 
 func newSlowConn(c net.Conn, delay time.Duration) *slowConn {
 	in, arrived := io.Pipe()
-	s := &slowConn{Conn: c, delay: delay, out: make(chan late, 4096), in: in, finished: make(chan struct{})}
+	s := &slowConn{Conn: c, delay: delay, out: make(chan delayedData, 4096), in: in, finished: make(chan struct{})}
 
-	read := make(chan late, 4096)
+	read := make(chan delayedData, 4096)
 	go func() { // reads from the socket into the queue
 		defer close(read)
 		for {
@@ -45,7 +45,7 @@ func newSlowConn(c net.Conn, delay time.Duration) *slowConn {
 			if err != nil {
 				return
 			}
-			read <- late{time.Now().Add(delay), b[:n]}
+			read <- delayedData{time.Now().Add(delay), b[:n]}
 		}
 	}()
 	go func() { // delivers queued data to Read after the delay
@@ -80,7 +80,7 @@ func (s *slowConn) Read(b []byte) (int, error) { return s.in.Read(b) }
 
 func (s *slowConn) Write(b []byte) (int, error) {
 	select {
-	case s.out <- late{time.Now().Add(s.delay), slices.Clone(b)}:
+	case s.out <- delayedData{time.Now().Add(s.delay), slices.Clone(b)}:
 		return len(b), nil
 	case <-s.finished:
 		return 0, net.ErrClosed

@@ -23,14 +23,14 @@ import (
 
 // gatedLogStore blocks the write of the entry at index from, and of all later entries, until the gate
 // channel is closed.
-type lateDisk struct {
+type gatedLogStore struct {
 	raft.LogStore
 	from    uint64
 	gate    <-chan struct{}
 	stalled *atomic.Bool
 }
 
-func (d lateDisk) StoreLogs(logs []*raft.Log) error {
+func (d gatedLogStore) StoreLogs(logs []*raft.Log) error {
 	if logs[len(logs)-1].Index >= d.from {
 		d.stalled.Store(true)
 		<-d.gate
@@ -43,10 +43,10 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 	for name, bySnapshot := range map[string]bool{"from the log": false, "from a snapshot": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			g := newConsultation(t, func(_ int, c *raftstore.Config) { c.TrailingLogs = 1 })
+			g := newPeerCheckGroup(t, func(_ int, c *raftstore.Config) { c.TrailingLogs = 1 })
 			leader := g.leader()
 			old := g.others(leader)[0]
-			g.down(old)
+			g.stopMembers(old)
 
 			allowed := g.commit(txntest.Put("ana", "allowed"))
 			for i := range raft.DefaultConfig().MaxAppendEntries { // keeps the entry that blocks ana out of the first AppendEntries message
@@ -67,8 +67,8 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 			defer open()
 			cfg := old.cfg
 			cfg.Dir = t.TempDir()
-			m := g.back(raftstore.WithDisk(cfg, func(disk raft.LogStore) raft.LogStore {
-				return lateDisk{disk, blocked.Index, gate, stalled}
+			m := g.restartMember(raftstore.WithDisk(cfg, func(disk raft.LogStore) raft.LogStore {
+				return gatedLogStore{disk, blocked.Index, gate, stalled}
 			}), old.addr)
 
 			first := make(chan store.Change, 1)
@@ -84,7 +84,7 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 			if e, err := m.Get(t.Context(), "ana"); !fault.Is(err, fault.Unavailable) {
 				t.Errorf("Get during catch-up = %q, %v; want Unavailable", e.Value, err)
 			}
-			crashed := killed(t, m)
+			crashed := crashCopy(t, m)
 
 			open()
 			if c := <-first; !slices.ContainsFunc(c.Entries,
@@ -95,12 +95,12 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 			// After a restart without a leader, the member serves a state that has caught up, but not an
 			// intermediate one.
 			txntest.Wait(t, m, blocked)
-			g.down(append(g.others(leader), leader)...)
+			g.stopMembers(append(g.others(leader), leader)...)
 			// Simulate a kill after the member applied the catch-up target, but before it removed the catch-up file.
 			if err := os.WriteFile(filepath.Join(cfg.Dir, "catch-up"), []byte("1"), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			if got := value(t, g.back(cfg, m.addr), "ana"); got != "blocked" {
+			if got := value(t, g.restartMember(cfg, m.addr), "ana"); got != "blocked" {
 				t.Errorf("ana after a restart = %q, want \"blocked\"", got)
 			}
 			if left := raftstore.CatchUpFile(cfg.Dir); left != "" {

@@ -29,7 +29,7 @@ const (
 	patience = 2 * time.Minute
 	// longHeartbeat is a heartbeat timeout that even a loaded machine does not miss, because most tests do not
 	// want spontaneous elections. No test waits for it to expire; see elect.
-	stableSince = 30 * time.Second
+	longHeartbeat = 30 * time.Second
 )
 
 // fastTiming shortens the timeouts for tests that lose a leader, so that a new one is elected quickly. On a
@@ -137,7 +137,7 @@ func (t *transport) Close() error {
 }
 
 // unreachableAddr is the address of a host that is down. A dial to it blocks until its timeout.
-const silent = "silent:7443"
+const unreachableAddr = "silent:7443"
 
 func (t *transport) Dial(_, addr string, timeout time.Duration) (net.Conn, error) {
 	n, from := t.network, t.Addr().String()
@@ -145,7 +145,7 @@ func (t *transport) Dial(_, addr string, timeout time.Duration) (net.Conn, error
 	port := n.ports[addr]
 	n.mu.Unlock()
 
-	if addr == silent {
+	if addr == unreachableAddr {
 		<-time.After(timeout)
 	}
 	if port == "" {
@@ -199,7 +199,7 @@ func newGroup(t testing.TB, n int, adjust func(i int, c *raftstore.Config)) *gro
 			Dir: filepath.Join(dir, fmt.Sprint(i)), NodeID: fmt.Sprintf("node-%d", i), Seal: newSeal(),
 			Bootstrap: i == 0,
 			// Use long timeouts, because most tests are not about slow disks.
-			Heartbeat: stableSince, RPCTimeout: patience, DiskStall: time.Hour,
+			Heartbeat: longHeartbeat, RPCTimeout: patience, DiskStall: time.Hour,
 		}
 		if adjust != nil {
 			adjust(i, &cfg)
@@ -283,35 +283,35 @@ func (g *group) end() error {
 }
 
 // rawStreamLayer lets a test speak Raft's wire protocol without being a member.
-type caller struct{ *transport }
+type rawStreamLayer struct{ *transport }
 
-func (c caller) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+func (c rawStreamLayer) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	return c.transport.Dial("", string(addr), timeout)
 }
 
 // rawTransport returns a transport for sending raw Raft RPCs to a member.
-func (g *group) call(timeout time.Duration) *raft.NetworkTransport {
+func (g *group) rawTransport(timeout time.Duration) *raft.NetworkTransport {
 	g.t.Helper()
 	trans, err := g.net.listen("")
 	if err != nil {
 		g.t.Fatal(err)
 	}
-	out := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{Stream: caller{trans}, MaxPool: 1,
+	out := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{Stream: rawStreamLayer{trans}, MaxPool: 1,
 		Timeout: timeout, Logger: hclog.NewNullLogger()})
 	g.t.Cleanup(func() { out.Close() })
 	return out
 }
 
 // rpcHeader returns the header of an RPC from the member with the given ID.
-func from(id string) raft.RPCHeader {
+func rpcHeader(id string) raft.RPCHeader {
 	return raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(id), Addr: []byte(id + ":7443")}
 }
 
 // startElection makes a member start an election immediately.
-func (g *group) stand(m *member) {
+func (g *group) startElection(m *member) {
 	g.t.Helper()
-	if err := g.call(patience).TimeoutNow("", raft.ServerAddress(m.addr),
-		&raft.TimeoutNowRequest{RPCHeader: from("")}, &raft.TimeoutNowResponse{}); err != nil {
+	if err := g.rawTransport(patience).TimeoutNow("", raft.ServerAddress(m.addr),
+		&raft.TimeoutNowRequest{RPCHeader: rpcHeader("")}, &raft.TimeoutNowResponse{}); err != nil {
 		g.t.Fatalf("TimeoutNow request to %s failed: %v", m.cfg.NodeID, err)
 	}
 }
@@ -326,7 +326,7 @@ func (g *group) elect(members ...*member) *member {
 
 	best := slices.MaxFunc(members,
 		func(a, b *member) int { return cmp.Compare(a.LastIndex(), b.LastIndex()) })
-	g.stand(best)
+	g.startElection(best)
 	return g.leader(slices.DeleteFunc(slices.Clone(g.members),
 		func(m *member) bool { return slices.Contains(members, m) })...)
 }
@@ -334,7 +334,7 @@ func (g *group) elect(members ...*member) *member {
 // commit commits at the current leader, and retries if leadership is lost in the meantime.
 func (g *group) commit(txn store.Txn, without ...*member) (rev store.Revision) {
 	g.t.Helper()
-	g.attempt(without, func(leader *member) (err error) {
+	g.retryAtLeader(without, func(leader *member) (err error) {
 		rev, err = leader.Commit(g.t.Context(), txn)
 		return err
 	})
@@ -343,7 +343,7 @@ func (g *group) commit(txn store.Txn, without ...*member) (rev store.Revision) {
 
 // retryAtLeader calls ask with the current leader, ignoring the members in without. It retries while the
 // error is Unavailable, which means that the member is not the leader or that the outcome is unknown.
-func (g *group) attempt(without []*member, ask func(leader *member) error) {
+func (g *group) retryAtLeader(without []*member, ask func(leader *member) error) {
 	g.t.Helper()
 	waittest.Eventually(g.t, "a call to the leader succeeds", func() bool {
 		err := ask(g.leader(without...))

@@ -24,20 +24,20 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-func TestWritesResumeWithoutTheLeader(t *testing.T) {
+func TestWritesResumeAfterLeaderIsPartitioned(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, fastTiming)
 
-	type reign struct {
-		of   *member
-		term store.Term
-		over <-chan struct{}
+	type leadership struct {
+		holder *member
+		term   store.Term
+		over   <-chan struct{}
 	}
-	reigns := make(chan reign)
+	leaderships := make(chan leadership)
 	for _, m := range g.members {
 		go m.RunAsLeader(t.Context(), func(ctx context.Context, term store.Term) error {
 			select {
-			case reigns <- reign{m, term, ctx.Done()}:
+			case leaderships <- leadership{m, term, ctx.Done()}:
 			case <-ctx.Done():
 			}
 			<-ctx.Done()
@@ -45,8 +45,8 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 		})
 	}
 
-	first := <-reigns
-	old := first.of
+	first := <-leaderships
+	old := first.holder
 	txntest.Wait(t, old, g.commit(txntest.Put("before", "cut")))
 
 	g.net.Cut(old.addr)
@@ -61,7 +61,7 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 
 	fenced := txntest.Put("after", "fenced")
 	fenced.Term = first.term
-	g.attempt([]*member{old}, func(leader *member) error {
+	g.retryAtLeader([]*member{old}, func(leader *member) error {
 		_, err := leader.Commit(t.Context(), fenced)
 		switch {
 		case err == nil:
@@ -83,7 +83,7 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 	}
 }
 
-func TestCallsOutliveDeadConnections(t *testing.T) {
+func TestRetryRepeatsCallsOnlyAfterBrokenConnections(t *testing.T) {
 	t.Parallel()
 	// Get a real ECONNREFUSED from a socket file that outlives its listener, where no other process can
 	// listen.
@@ -158,7 +158,7 @@ func TestFollowersReportLeader(t *testing.T) {
 	}
 }
 
-func TestALoneVoterOfThreeNeitherCommitsNorSyncs(t *testing.T) {
+func TestLeaderWithoutQuorumNeitherCommitsNorSyncs(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, fastTiming)
 	leader := g.leader()
@@ -184,9 +184,9 @@ func TestALoneVoterOfThreeNeitherCommitsNorSyncs(t *testing.T) {
 	}
 }
 
-func TestACommitWhoseContextEndsIsInDoubt(t *testing.T) {
+func TestCanceledCommitIsInDoubt(t *testing.T) {
 	t.Parallel()
-	disk := newDisk()
+	disk := newFaultyDisk()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { *c = raftstore.WithDisk(*c, disk.wrap) })
 	m := g.leader()
 
@@ -226,21 +226,23 @@ func TestGracefulStopTransfersLeadership(t *testing.T) {
 }
 
 // faultyDisk is a log store whose writes stall or fail on demand.
-type disk struct {
+type faultyDisk struct {
 	raft.LogStore
 	stalls, fails atomic.Bool
 	gate          chan struct{} // closing it releases stalled writes
 	stalled       chan struct{} // signals that a write has stalled; capacity 1
 }
 
-func newDisk() *disk { return &disk{gate: make(chan struct{}), stalled: make(chan struct{}, 1)} }
+func newFaultyDisk() *faultyDisk {
+	return &faultyDisk{gate: make(chan struct{}), stalled: make(chan struct{}, 1)}
+}
 
-func (d *disk) wrap(inner raft.LogStore) raft.LogStore {
+func (d *faultyDisk) wrap(inner raft.LogStore) raft.LogStore {
 	d.LogStore = inner
 	return d
 }
 
-func (d *disk) StoreLogs(logs []*raft.Log) error {
+func (d *faultyDisk) StoreLogs(logs []*raft.Log) error {
 	if d.fails.Load() {
 		return errors.New("input/output error")
 	}
@@ -256,15 +258,15 @@ func (d *disk) StoreLogs(logs []*raft.Log) error {
 
 // diskStallLimit is the write timeout in tests that inject a disk failure. It is longer than a write takes
 // on a loaded machine.
-const stall = 10 * time.Second
+const diskStallLimit = 10 * time.Second
 
 func TestStalledDiskStopsLeader(t *testing.T) {
 	t.Parallel()
-	disks := make([]*disk, 3)
+	disks := make([]*faultyDisk, 3)
 	g := newGroup(t, 3, func(i int, c *raftstore.Config) {
-		disks[i] = newDisk()
+		disks[i] = newFaultyDisk()
 		*c = raftstore.WithDisk(*c, disks[i].wrap)
-		c.DiskStall = stall
+		c.DiskStall = diskStallLimit
 	})
 
 	for i, m := range g.members {
@@ -294,11 +296,11 @@ func TestStalledDiskStopsLeader(t *testing.T) {
 
 func TestFailingDiskStopsMember(t *testing.T) {
 	t.Parallel()
-	disk := newDisk()
+	disk := newFaultyDisk()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
 		*c = raftstore.WithDisk(*c,
 			disk.wrap)
-		c.DiskStall = stall
+		c.DiskStall = diskStallLimit
 	})
 	m := g.leader()
 
@@ -335,7 +337,7 @@ func TestFollowersLearnOfCommitImmediately(t *testing.T) {
 	}
 }
 
-func TestAFollowerFarBehindGetsASnapshot(t *testing.T) {
+func TestLaggingFollowerCatchesUpFromSnapshot(t *testing.T) {
 	t.Parallel()
 	const canary = "canary-77aa"
 	g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.TrailingLogs = 8 })
@@ -448,7 +450,7 @@ func TestNewEpochResetsWatches(t *testing.T) {
 	}
 }
 
-func TestMetrics(t *testing.T) {
+func TestLeaderExportsRaftMetrics(t *testing.T) {
 	t.Parallel()
 	registry := prometheus.NewRegistry()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.Registerer = registry })
@@ -480,7 +482,7 @@ func TestShutdownDoesNotWaitForDownMember(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.RPCTimeout = time.Minute })
 	leader := g.leader()
-	if err := leader.AddNonvoter(t.Context(), "node-down", silent); err != nil {
+	if err := leader.AddNonvoter(t.Context(), "node-down", unreachableAddr); err != nil {
 		t.Fatal(err)
 	}
 

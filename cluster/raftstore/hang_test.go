@@ -14,7 +14,7 @@ import (
 
 // newGroupWithHangingDisk starts a group of three. After hold is called for a member, that member's writes
 // block until the end of the test.
-func holding(t *testing.T) (g *group, hold func(*member) (held <-chan struct{})) {
+func newGroupWithHangingDisk(t *testing.T) (g *group, hold func(*member) (held <-chan struct{})) {
 	var victim atomic.Pointer[string]
 	repaired, held := make(chan struct{}), make(chan struct{}, 1)
 	g = newGroup(t, 3, func(_ int, c *raftstore.Config) {
@@ -39,9 +39,9 @@ func holding(t *testing.T) (g *group, hold func(*member) (held <-chan struct{}))
 	}
 }
 
-func TestALeaderThatCannotStoreTheNextTermStopsLeading(t *testing.T) {
+func TestLeaderStepsDownIfItCannotPersistNextTerm(t *testing.T) {
 	t.Parallel()
-	g, hold := holding(t)
+	g, hold := newGroupWithHangingDisk(t)
 	old := g.leader()
 
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -58,9 +58,9 @@ func TestALeaderThatCannotStoreTheNextTermStopsLeading(t *testing.T) {
 	})
 }
 
-func TestALeaderThatStopsWhileItsDiskHangsSendsNoHeartbeats(t *testing.T) {
+func TestStoppingLeaderWithHangingDiskSendsNoHeartbeats(t *testing.T) {
 	t.Parallel()
-	g, hold := holding(t)
+	g, hold := newGroupWithHangingDisk(t)
 	old := g.leader()
 
 	held := hold(old)
@@ -81,7 +81,7 @@ func (g *group) awaitSilenceOf(leader *member) {
 	}
 }
 
-func TestTheOnlyMemberWaitsForASlowDisk(t *testing.T) {
+func TestSoleMemberToleratesSlowDisk(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
 		c.DiskStall = 16 * time.Millisecond

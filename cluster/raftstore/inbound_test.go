@@ -46,9 +46,9 @@ func TestCandidateVotesDespiteKnownLeader(t *testing.T) {
 	}
 
 	waittest.Eventually(t, "the member is a candidate", func() bool { return m.State().Role == "candidate" })
-	g.stand(m) // from now on, a heartbeat in its own term leaves it a candidate
-	out, addr, term := g.call(patience), raft.ServerAddress(m.addr), m.State().Term
-	heartbeat := &raft.AppendEntriesRequest{RPCHeader: from("node-c"), Term: term}
+	g.startElection(m) // from now on, a heartbeat in its own term leaves it a candidate
+	out, addr, term := g.rawTransport(patience), raft.ServerAddress(m.addr), m.State().Term
+	heartbeat := &raft.AppendEntriesRequest{RPCHeader: rpcHeader("node-c"), Term: term}
 	if err := out.AppendEntries("", addr, heartbeat, &raft.AppendEntriesResponse{}); err != nil {
 		t.Fatal(err)
 	}
@@ -59,21 +59,21 @@ func TestCandidateVotesDespiteKnownLeader(t *testing.T) {
 	for _, candidate := range []string{"node-b", "node-that-it-does-not-know"} {
 		term++
 		var preVote raft.RequestPreVoteResponse
-		if err := out.RequestPreVote("", addr, &raft.RequestPreVoteRequest{RPCHeader: from(candidate), Term: term,
+		if err := out.RequestPreVote("", addr, &raft.RequestPreVoteRequest{RPCHeader: rpcHeader(candidate), Term: term,
 			LastLogIndex: 1000, LastLogTerm: term}, &preVote); err != nil || !preVote.Granted {
 			t.Errorf("pre-vote for %s = %+v, %v; want it granted", candidate, preVote, err)
 		}
 		var vote raft.RequestVoteResponse
-		if err := out.RequestVote("", addr, &raft.RequestVoteRequest{RPCHeader: from(candidate), Term: term,
+		if err := out.RequestVote("", addr, &raft.RequestVoteRequest{RPCHeader: rpcHeader(candidate), Term: term,
 			LastLogIndex: 1000, LastLogTerm: term}, &vote); err != nil || !vote.Granted {
 			t.Errorf("vote for %s = %+v, %v; want it granted", candidate, vote, err)
 		}
 	}
 }
 
-func TestHeartbeatsWhileTheDiskIsBusy(t *testing.T) {
+func TestBusyDiskDelaysOnlyHeartbeatsOfNewTerm(t *testing.T) {
 	t.Parallel()
-	disk := newDisk()
+	disk := newFaultyDisk()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { *c = raftstore.WithDisk(*c, disk.wrap) })
 	m := g.leader()
 
@@ -84,8 +84,8 @@ func TestHeartbeatsWhileTheDiskIsBusy(t *testing.T) {
 	term := m.State().Term
 	heartbeat := func(term uint64, timeout time.Duration) (success bool, err error) {
 		var resp raft.AppendEntriesResponse
-		err = g.call(timeout).AppendEntries("", raft.ServerAddress(m.addr),
-			&raft.AppendEntriesRequest{RPCHeader: from("node-b"), Term: term}, &resp)
+		err = g.rawTransport(timeout).AppendEntries("", raft.ServerAddress(m.addr),
+			&raft.AppendEntriesRequest{RPCHeader: rpcHeader("node-b"), Term: term}, &resp)
 		return resp.Success, err
 	}
 

@@ -70,7 +70,7 @@ func (r *recorder) add(client int, in op, call int64, out string, ret int64) {
 }
 
 // awaitOperations waits until the given number of further operations has been recorded.
-func (r *recorder) grow(t *testing.T, by int) {
+func (r *recorder) awaitOperations(t *testing.T, by int) {
 	t.Helper()
 	count := func() int {
 		r.mu.Lock()
@@ -114,13 +114,13 @@ func TestReadsAreLinearizableUnderLeaderChanges(t *testing.T) {
 		g.leader(leader)
 		g.net.Heal(leader.addr)
 		changes++
-		rec.grow(t, 200)
+		rec.awaitOperations(t, 200)
 		if err := g.leader().TransferLeadership(ctx); err == nil {
 			changes++
 		}
 	}
 
-	rec.grow(t, 200)
+	rec.awaitOperations(t, 200)
 	stop()
 	wg.Wait()
 

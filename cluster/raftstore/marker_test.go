@@ -14,7 +14,7 @@ import (
 
 func TestCommitIsNotReportedIfTheMarkerFails(t *testing.T) {
 	t.Parallel()
-	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.DiskStall = stall })
+	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.DiskStall = diskStallLimit })
 	m := g.leader()
 	before := g.commit(txntest.Put("ana", "allowed"))
 	if err := m.BreakMarker(); err != nil {

@@ -11,17 +11,17 @@ import (
 
 // sentAppend summarizes an AppendEntries request: the previous index, the number of entries, and the commit
 // index.
-type sent struct{ prev, entries, commit uint64 }
+type sentAppend struct{ prev, entries, commit uint64 }
 
-type wire struct {
+type recordingPipeline struct {
 	raft.AppendPipeline
-	got []sent
+	got []sentAppend
 }
 
-func (w *wire) AppendEntries(
+func (w *recordingPipeline) AppendEntries(
 	args *raft.AppendEntriesRequest, _ *raft.AppendEntriesResponse,
 ) (raft.AppendFuture, error) {
-	w.got = append(w.got, sent{args.PrevLogEntry, uint64(len(args.Entries)), args.LeaderCommitIndex})
+	w.got = append(w.got, sentAppend{args.PrevLogEntry, uint64(len(args.Entries)), args.LeaderCommitIndex})
 	return nil, nil
 }
 
@@ -29,7 +29,7 @@ func (w *wire) AppendEntries(
 // entries from a deposed leader. So a nudge must not announce more than the pipeline has sent.
 func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
 	t.Parallel()
-	w := &wire{}
+	w := &recordingPipeline{}
 	pipeline, nudge := raftstore.NudgedPipeline(w)
 	send := func(commit, prev uint64, entries ...uint64) {
 		t.Helper()
@@ -53,8 +53,8 @@ func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
 	nudge(12, 3) // a nudge from term 3 is ignored: the entries sent in term 2 may have been replaced
 	send(4, 10, 11, 12)
 
-	want := []sent{{5, 0, 5}, {5, 1, 5}, {6, 0, 6}, {6, 2, 8}, {8, 2, 9}, {10, 0, 10}, {10, 2, 4}}
-	if diff := cmp.Diff(want, w.got, cmp.AllowUnexported(sent{})); diff != "" {
+	want := []sentAppend{{5, 0, 5}, {5, 1, 5}, {6, 0, 6}, {6, 2, 8}, {8, 2, 9}, {10, 0, 10}, {10, 2, 4}}
+	if diff := cmp.Diff(want, w.got, cmp.AllowUnexported(sentAppend{})); diff != "" {
 		t.Errorf("requests differ (-want +got):\n%s", diff)
 	}
 }

@@ -18,15 +18,15 @@ import (
 )
 
 // peerCheckGroup is a group of three whose members check with their peers before they take part in Raft.
-type consultation struct {
+type peerCheckGroup struct {
 	*group
 	mu sync.Mutex
 	up map[string]*member // the members that respond to peer checks; guarded by mu
 }
 
-func newConsultation(t *testing.T, adjust func(int, *raftstore.Config)) *consultation {
+func newPeerCheckGroup(t *testing.T, adjust func(int, *raftstore.Config)) *peerCheckGroup {
 	t.Helper()
-	c := &consultation{up: map[string]*member{}}
+	c := &peerCheckGroup{up: map[string]*member{}}
 	c.group = newGroup(t, 3, func(i int, cfg *raftstore.Config) {
 		adjust(i, cfg)
 		own := cfg.NodeID
@@ -58,12 +58,12 @@ func newConsultation(t *testing.T, adjust func(int, *raftstore.Config)) *consult
 	}
 	c.mu.Unlock()
 
-	c.all(c.commit(txntest.Put("before", "all")))
+	c.waitAll(c.commit(txntest.Put("before", "all")))
 	return c
 }
 
 // waitAll waits until every member has applied the revision.
-func (c *consultation) all(at store.Revision) {
+func (c *peerCheckGroup) waitAll(at store.Revision) {
 	c.t.Helper()
 	for _, m := range c.members {
 		txntest.Wait(c.t, m, at)
@@ -71,7 +71,7 @@ func (c *consultation) all(at store.Revision) {
 }
 
 // stopMembers stops the given members, which then no longer respond to peer checks.
-func (c *consultation) down(members ...*member) {
+func (c *peerCheckGroup) stopMembers(members ...*member) {
 	c.mu.Lock()
 	for _, m := range members {
 		delete(c.up, m.cfg.NodeID)
@@ -84,7 +84,7 @@ func (c *consultation) down(members ...*member) {
 }
 
 // restartMember starts a member from a data directory, at the address of an earlier member.
-func (c *consultation) back(cfg raftstore.Config, addr string) *member {
+func (c *peerCheckGroup) restartMember(cfg raftstore.Config, addr string) *member {
 	c.t.Helper()
 	cfg.Bootstrap = false
 	m := c.start(cfg, addr)
@@ -96,11 +96,11 @@ func (c *consultation) back(cfg raftstore.Config, addr string) *member {
 }
 
 // recordLogPosition commits to the replicated state how far a member's log has reached.
-func (c *consultation) reportDenials(m *member) {
+func (c *peerCheckGroup) recordLogPosition(m *member) {
 	c.t.Helper()
 	c.commit(txntest.Put("news", "for all"))
 	waittest.Eventually(c.t, "the member's log has grown since it started", func() bool { return m.Reached() > 0 })
-	c.all(c.commit(txntest.Put("reached/"+m.cfg.NodeID, strconv.FormatUint(m.Reached(), 10))))
+	c.waitAll(c.commit(txntest.Put("reached/"+m.cfg.NodeID, strconv.FormatUint(m.Reached(), 10))))
 }
 
 // A commit that two of three members acknowledged must survive if one of them loses it while the other is
@@ -108,44 +108,44 @@ func (c *consultation) reportDenials(m *member) {
 // state at all.
 func TestVoterWithLostLogDoesNotVote(t *testing.T) {
 	t.Parallel()
-	for name, putBack := range map[string]func(c *consultation, old raftstore.Config, addr string) *member{
-		"its disk was put back": func(c *consultation, old raftstore.Config, addr string) *member {
-			m := c.back(old, addr)
+	for name, restoreDisk := range map[string]func(c *peerCheckGroup, old raftstore.Config, addr string) *member{
+		"its disk was put back": func(c *peerCheckGroup, old raftstore.Config, addr string) *member {
+			m := c.restartMember(old, addr)
 			err := <-m.done
 			m.done <- nil
 			if !errors.Is(err, raftstore.ErrOutdated) {
 				c.t.Fatalf("Run with an outdated disk: got error %v, want ErrOutdated", err)
 			}
-			c.down(m)
-			return c.back(old, addr)
+			c.stopMembers(m)
+			return c.restartMember(old, addr)
 		},
-		"its disk is new": func(c *consultation, old raftstore.Config, addr string) *member {
+		"its disk is new": func(c *peerCheckGroup, old raftstore.Config, addr string) *member {
 			old.Dir = c.t.TempDir() + "/new"
-			return c.back(old, addr)
+			return c.restartMember(old, addr)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			g := newConsultation(t, fastTiming)
+			g := newPeerCheckGroup(t, fastTiming)
 			a := g.leader()
 			b, c := g.others(a)[0], g.others(a)[1]
 
-			old := killed(t, b)
-			g.down(b)
-			b = g.back(b.cfg, b.addr)
-			g.reportDenials(b)
-			g.down(c)
-			g.all(g.commit(txntest.Put("denied/u001", "blocked")))
-			g.down(b, a)
+			old := crashCopy(t, b)
+			g.stopMembers(b)
+			b = g.restartMember(b.cfg, b.addr)
+			g.recordLogPosition(b)
+			g.stopMembers(c)
+			g.waitAll(g.commit(txntest.Put("denied/u001", "blocked")))
+			g.stopMembers(b, a)
 
-			behind := g.back(c.cfg, c.addr)
-			forgetful := putBack(g, old, b.addr)
+			behind := g.restartMember(c.cfg, c.addr)
+			forgetful := restoreDisk(g, old, b.addr)
 			waittest.Eventually(t, "it waits for a leader", forgetful.Waiting)
 			waittest.Eventually(t, "the lagging member is a candidate that cannot win",
 				func() bool { return behind.State().Role == "candidate" })
 
-			g.back(a.cfg, a.addr)
-			g.all(g.commit(txntest.Put("after", "all")))
+			g.restartMember(a.cfg, a.addr)
+			g.waitAll(g.commit(txntest.Put("after", "all")))
 			for _, m := range g.members {
 				if got := value(t, m, "denied/u001"); got != "blocked" {
 					t.Errorf("value at %s = %q, want \"blocked\"", m.cfg.NodeID, got)
@@ -159,20 +159,20 @@ func TestVoterWithLostLogDoesNotVote(t *testing.T) {
 // than the lost ones, even though the copies know nothing of the leaders that wrote those.
 func TestNewRevisionsExceedLostRevisions(t *testing.T) {
 	t.Parallel()
-	g := newConsultation(t, fastTiming)
+	g := newPeerCheckGroup(t, fastTiming)
 	a := g.leader()
 	b, c := g.others(a)[0], g.others(a)[1]
-	oldB, oldC := killed(t, b), killed(t, c)
+	oldB, oldC := crashCopy(t, b), crashCopy(t, c)
 
 	for range 3 {
-		g.attempt(nil, func(leader *member) error { return leader.TransferLeadership(t.Context()) })
+		g.retryAtLeader(nil, func(leader *member) error { return leader.TransferLeadership(t.Context()) })
 	}
 	lost := g.commit(txntest.Put("denied/u001", "blocked"))
-	g.all(lost)
+	g.waitAll(lost)
 
-	g.down(b, c, a)
-	g.back(oldB, b.addr)
-	g.back(oldC, c.addr)
+	g.stopMembers(b, c, a)
+	g.restartMember(oldB, b.addr)
+	g.restartMember(oldC, c.addr)
 	if next := g.commit(txntest.Put("denied/u002", "blocked")); !lost.Before(next) {
 		t.Errorf("lost revision = %s, next revision = %s; want the next one to be later", lost.Exact(), next.Exact())
 	}
@@ -181,14 +181,14 @@ func TestNewRevisionsExceedLostRevisions(t *testing.T) {
 // A restarted member must not take leadership from the current leader.
 func TestRestartDoesNotChangeLeader(t *testing.T) {
 	t.Parallel()
-	g := newConsultation(t, func(int, *raftstore.Config) {})
+	g := newPeerCheckGroup(t, func(int, *raftstore.Config) {})
 	a := g.leader()
 	b, term := g.others(a)[0], a.State().Term
-	g.reportDenials(b)
+	g.recordLogPosition(b)
 
-	g.down(b)
-	g.back(b.cfg, b.addr)
-	g.all(txntest.Commit(t, a, txntest.Put("one", "restarted")))
+	g.stopMembers(b)
+	g.restartMember(b.cfg, b.addr)
+	g.waitAll(txntest.Commit(t, a, txntest.Put("one", "restarted")))
 	if now := a.State(); now.Term != term || now.Role != "leader" {
 		t.Errorf("the leader is now a %s in term %d, want it still the leader in term %d", now.Role, now.Term, term)
 	}
@@ -197,31 +197,31 @@ func TestRestartDoesNotChangeLeader(t *testing.T) {
 // After a power cut, two of the three members resume without intervention, and the third joins them later.
 func TestClusterRecoversFromPowerLossUnattended(t *testing.T) {
 	t.Parallel()
-	g := newConsultation(t, fastTiming)
+	g := newPeerCheckGroup(t, fastTiming)
 	members := slices.Clone(g.members)
 	for _, m := range members {
-		g.reportDenials(m)
+		g.recordLogPosition(m)
 	}
 
 	var crashed []raftstore.Config
 	for _, m := range members {
-		crashed = append(crashed, killed(t, m))
+		crashed = append(crashed, crashCopy(t, m))
 	}
 
-	g.down(members...)
+	g.stopMembers(members...)
 	for i, m := range members {
-		g.back(crashed[i], m.addr)
+		g.restartMember(crashed[i], m.addr)
 		if i > 0 {
-			g.all(g.commit(txntest.Put("k", fmt.Sprint(i+1, " of three"))))
+			g.waitAll(g.commit(txntest.Put("k", fmt.Sprint(i+1, " of three"))))
 		}
 	}
 }
 
 func TestStaleResponseFromDeadMemberDoesNotBlockVoting(t *testing.T) {
 	t.Parallel()
-	g := newConsultation(t, fastTiming)
+	g := newPeerCheckGroup(t, fastTiming)
 	members := slices.Clone(g.members)
-	g.down(members...)
+	g.stopMembers(members...)
 	first, second, dead := members[0].cfg, members[1].cfg, members[2].cfg.NodeID
 
 	var spoke atomic.Bool
@@ -236,20 +236,20 @@ func TestStaleResponseFromDeadMemberDoesNotBlockVoting(t *testing.T) {
 		return ask(ctx, who, last)
 	}
 
-	g.back(first, members[0].addr)
+	g.restartMember(first, members[0].addr)
 	waittest.Eventually(t, "the third has answered once", spoke.Load)
-	g.back(second, members[1].addr)
-	g.all(g.commit(txntest.Put("k", "two of three")))
+	g.restartMember(second, members[1].addr)
+	g.waitAll(g.commit(txntest.Put("k", "two of three")))
 }
 
 // A member that knows no current address of its peers checks with the leader at the address that the leader
 // connects from.
 func TestMemberFindsLeaderFromInboundConnection(t *testing.T) {
 	t.Parallel()
-	g := newConsultation(t, fastTiming)
+	g := newPeerCheckGroup(t, fastTiming)
 	members := slices.Clone(g.members)
 	late := members[2]
-	g.down(late)
+	g.stopMembers(late)
 
 	cfg := late.cfg
 	cfg.Dir = t.TempDir()
@@ -260,8 +260,8 @@ func TestMemberFindsLeaderFromInboundConnection(t *testing.T) {
 		return late.cfg.Ask(ctx, who, last)
 	}
 
-	g.back(cfg, late.addr)
-	g.all(g.commit(txntest.Put("k", "three of three")))
+	g.restartMember(cfg, late.addr)
+	g.waitAll(g.commit(txntest.Put("k", "three of three")))
 }
 
 // The only member of a group has no peers to check with.

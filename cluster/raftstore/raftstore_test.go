@@ -15,7 +15,7 @@ import (
 // history is small, so that the test suite quickly exceeds it.
 const history = 32
 
-func TestConformanceAlone(t *testing.T) {
+func TestConformanceOfSingleMember(t *testing.T) {
 	t.Parallel()
 	storetest.Run(t, func(t *testing.T) storetest.Harness {
 		g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.History = history })
@@ -28,13 +28,13 @@ func TestConformanceAlone(t *testing.T) {
 				g.members[0] = m
 				return g.elect(m)
 			},
-			Forget: func(t *testing.T) { txntest.Wait(t, m, forget(t, m)) },
+			Forget: func(t *testing.T) { txntest.Wait(t, m, overflowHistory(t, m)) },
 		}
 	})
 }
 
 // The suite treats the whole group as one store, regardless of which member is the leader.
-func TestConformanceOfThree(t *testing.T) {
+func TestConformanceOfThreeMemberGroup(t *testing.T) {
 	t.Parallel()
 	storetest.Run(t, func(t *testing.T) storetest.Harness {
 		g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.History = history })
@@ -50,7 +50,7 @@ func TestConformanceOfThree(t *testing.T) {
 				g.elect(g.members...) // the suite needs a leader before it commits
 				return groupStore{Reader: g.members[0], group: g}
 			},
-			Forget: func(t *testing.T) { txntest.Wait(t, g.members[0], forget(t, g.leader())) },
+			Forget: func(t *testing.T) { txntest.Wait(t, g.members[0], overflowHistory(t, g.leader())) },
 		}
 	})
 }
@@ -106,7 +106,7 @@ func (s groupStore) RunAsLeader(ctx context.Context, f func(context.Context, sto
 }
 
 // The suite reads at a follower and commits at the leader.
-func TestConformanceOfAFollower(t *testing.T) {
+func TestReaderConformanceOfFollower(t *testing.T) {
 	t.Parallel()
 	storetest.RunReader(t, func(t *testing.T) storetest.ReaderHarness {
 		g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.History = history })
@@ -120,14 +120,14 @@ func TestConformanceOfAFollower(t *testing.T) {
 				return g.start(follower.cfg, follower.addr)
 			},
 			Forget: func(t *testing.T) {
-				txntest.Wait(t, follower, forget(t, leader)) // the follower must apply the changes before they can push older ones out of its history
+				txntest.Wait(t, follower, overflowHistory(t, leader)) // the follower must apply the changes before they can push older ones out of its history
 			},
 		}
 	})
 }
 
 // overflowHistory commits more changes than the history retains, and returns the last revision.
-func forget(t *testing.T, s store.Store) (last store.Revision) {
+func overflowHistory(t *testing.T, s store.Store) (last store.Revision) {
 	t.Helper()
 	for range history + 1 {
 		last = txntest.Commit(t, s, txntest.Put("forget/it", "now"))

@@ -23,7 +23,7 @@ import (
 
 // crashCopy copies the files of m as they are now, which is what kill -9 would leave. It returns a
 // configuration that uses the copy.
-func killed(t testing.TB, m *member) raftstore.Config {
+func crashCopy(t testing.TB, m *member) raftstore.Config {
 	t.Helper()
 	cfg := m.cfg
 	cfg.Dir = filepath.Join(t.TempDir(), "copy")
@@ -87,7 +87,7 @@ func TestEveryCommitSurvivesKill9WithoutQuorum(t *testing.T) {
 	want := dump(t, leader)
 	var copies []raftstore.Config
 	for _, m := range g.members {
-		copies = append(copies, killed(t, m))
+		copies = append(copies, crashCopy(t, m))
 	}
 	if err := g.end(); err != nil {
 		t.Errorf("stopping the group failed: %v", err)
@@ -122,7 +122,7 @@ func TestEveryCommitSurvivesKill9WithoutQuorum(t *testing.T) {
 	}
 }
 
-func TestALongLogWithoutSnapshotReplays(t *testing.T) {
+func TestLongLogWithoutSnapshotIsReplayed(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.SnapshotThreshold = 1 << 40 })
 	m := g.members[0]
@@ -142,7 +142,7 @@ func TestALongLogWithoutSnapshotReplays(t *testing.T) {
 	wg.Wait()
 
 	want := dump(t, m)
-	cfg := killed(t, m)
+	cfg := crashCopy(t, m)
 	m.end(t)
 	again := g.start(cfg, m.addr)
 	if got := dump(t, again); got != want {
@@ -153,7 +153,7 @@ func TestALongLogWithoutSnapshotReplays(t *testing.T) {
 	txntest.Commit(t, g.elect(g.members...), txntest.Put("k", "v"))
 }
 
-func TestASnapshotAndTheLogAfterItRestoreTogether(t *testing.T) {
+func TestRestartRestoresSnapshotAndLaterLog(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })
 	m := g.members[0]
@@ -168,7 +168,7 @@ func TestASnapshotAndTheLogAfterItRestoreTogether(t *testing.T) {
 	}
 
 	want := dump(t, m)
-	cfg := killed(t, m)
+	cfg := crashCopy(t, m)
 	m.end(t)
 	m = g.start(cfg, m.addr)
 	g.members[0] = m
@@ -232,7 +232,7 @@ func TestOnlyReadsWorkBeforeRun(t *testing.T) {
 
 // populateAndStop fills the first member's directory with a log and a snapshot, and stops the member. It
 // returns the configuration and the state that the member served.
-func sealed(t *testing.T, g *group, canary string) (raftstore.Config, string) {
+func populateAndStop(t *testing.T, g *group, canary string) (raftstore.Config, string) {
 	t.Helper()
 	m := g.members[0]
 	for i := range 20 {
@@ -253,7 +253,7 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 	t.Parallel()
 	const canary = "canary-5d1f"
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })
-	cfg, _ := sealed(t, g, canary)
+	cfg, _ := populateAndStop(t, g, canary)
 
 	files := 0
 	search := func() (found []string) {
@@ -291,7 +291,7 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 func TestOpenRejectsModifiedFile(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })
-	original, _ := sealed(t, g, "k")
+	original, _ := populateAndStop(t, g, "k")
 	flip := func(at int) func([]byte) []byte {
 		return func(b []byte) []byte { b[(at+len(b))%len(b)] ^= 1; return b }
 	}
@@ -318,7 +318,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cfg := killed(t, &member{cfg: original})
+			cfg := crashCopy(t, &member{cfg: original})
 			paths, err := filepath.Glob(filepath.Join(cfg.Dir, tc.glob))
 			if err != nil || len(paths) == 0 {
 				t.Fatalf("no file matches %s: %v", tc.glob, err)
@@ -350,7 +350,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 
 	t.Run("entries exchanged", func(t *testing.T) {
 		t.Parallel()
-		cfg := killed(t, &member{cfg: original})
+		cfg := crashCopy(t, &member{cfg: original})
 		log, err := wal.Open(filepath.Join(cfg.Dir, "wal"))
 		if err != nil {
 			t.Fatal(err)
@@ -381,7 +381,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 
 	t.Run("another seal", func(t *testing.T) {
 		t.Parallel()
-		cfg := killed(t, &member{cfg: original})
+		cfg := crashCopy(t, &member{cfg: original})
 		cfg.Seal = newSeal()
 		if _, err := g.tryStart(cfg, ""); err == nil {
 			t.Error("Open succeeded with another seal, want an error")
@@ -390,7 +390,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 
 	t.Run("another node", func(t *testing.T) {
 		t.Parallel()
-		cfg := killed(t, &member{cfg: original})
+		cfg := crashCopy(t, &member{cfg: original})
 		cfg.NodeID = "node-9"
 		if _, err := g.tryStart(cfg, ""); err == nil {
 			t.Error("Open succeeded with another node ID, want an error")
@@ -403,7 +403,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 func TestLogCorruptionNeverAltersState(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })
-	original, want := sealed(t, g, "k")
+	original, want := populateAndStop(t, g, "k")
 
 	paths, err := filepath.Glob(filepath.Join(original.Dir, "wal", "*.wal"))
 	if err != nil || len(paths) != 1 {
@@ -422,7 +422,7 @@ func TestLogCorruptionNeverAltersState(t *testing.T) {
 	content = content[:end]
 	refused := 0
 	for at := 0; at < end; at += 97 {
-		cfg := killed(t, &member{cfg: original})
+		cfg := crashCopy(t, &member{cfg: original})
 		changed := append([]byte{}, content...)
 		changed[at] ^= 0x10
 		path := filepath.Join(cfg.Dir, "wal", filepath.Base(paths[0]))

@@ -11,7 +11,7 @@ import (
 )
 
 // unusedTransport returns a transport for a member that is only read and never runs.
-func nobody(t *testing.T, g *group) raftstore.Transport {
+func unusedTransport(t *testing.T, g *group) raftstore.Transport {
 	t.Helper()
 	transport, err := g.net.listen("")
 	if err != nil {
@@ -42,7 +42,7 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 				txntest.Wait(t, m, before)
 			}
 
-			old := killed(t, b) // the old disk that is restored later
+			old := crashCopy(t, b) // the old disk that is restored later
 			c.end(t)
 			var lost store.Revision
 			for i := range tc.lost {
@@ -50,7 +50,7 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 			}
 			txntest.Wait(t, b, lost)
 
-			ahead := killed(t, a)
+			ahead := crashCopy(t, a)
 			b.end(t)
 			_ = a.wait() // ignore the error: the leader finds no member to hand over to
 
@@ -97,7 +97,7 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 				t.Fatalf("directories set aside = %v, error %v; want one", aside, err)
 			}
 
-			ahead.Dir, ahead.Transport = aside[0], nobody(t, g)
+			ahead.Dir, ahead.Transport = aside[0], unusedTransport(t, g)
 			kept, err := raftstore.Open(ahead)
 			if err != nil {
 				t.Fatal(err)

@@ -13,8 +13,8 @@ import (
 func TestOpenReportsTruncatedLogMetadata(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })
-	original, _ := sealed(t, g, "k")
-	cfg := killed(t, &member{cfg: original})
+	original, _ := populateAndStop(t, g, "k")
+	cfg := crashCopy(t, &member{cfg: original})
 
 	// The first two pages of a bbolt file hold its size, and at least two more pages follow.
 	must.Do(t, os.Truncate(filepath.Join(cfg.Dir, "wal", "wal-meta.db"), int64(3*os.Getpagesize())))

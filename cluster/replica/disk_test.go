@@ -22,7 +22,7 @@ const canary = "canary-7f3a91c2"
 
 // populatedReplica returns the configuration of a replica that followed a few commits and stopped. It also
 // returns the replica's state after each write, oldest first.
-func filled(t *testing.T) (cfg replica.Config, states []string) {
+func populatedReplica(t *testing.T) (cfg replica.Config, states []string) {
 	t.Helper()
 	s := newStore(t)
 	cfg = config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s})))
@@ -39,7 +39,7 @@ func filled(t *testing.T) (cfg replica.Config, states []string) {
 }
 
 // readOffline opens a replica without a source, and returns its state.
-func offline(t *testing.T, cfg replica.Config) (state string, revision store.Revision) {
+func readOffline(t *testing.T, cfg replica.Config) (state string, revision store.Revision) {
 	t.Helper()
 	r, err := replica.Open(cfg)
 	if err != nil {
@@ -56,10 +56,10 @@ func offline(t *testing.T, cfg replica.Config) (state string, revision store.Rev
 	return dump(t, r), r.Revision()
 }
 
-func file(cfg replica.Config) string { return filepath.Join(cfg.Dir, "state") }
+func stateFile(cfg replica.Config) string { return filepath.Join(cfg.Dir, "state") }
 
 // recordOffsets returns the offset of each record in a state file, followed by the end of the last record.
-func records(t *testing.T, b []byte) []int {
+func recordOffsets(t *testing.T, b []byte) []int {
 	t.Helper()
 	u32 := func(at int) int { return int(b[at])<<24 | int(b[at+1])<<16 | int(b[at+2])<<8 | int(b[at+3]) }
 	at := len("iapmesh replica 1\n")
@@ -74,7 +74,7 @@ func records(t *testing.T, b []byte) []int {
 
 func TestStateIsEncryptedOnDisk(t *testing.T) {
 	t.Parallel()
-	cfg, _ := filled(t)
+	cfg, _ := populatedReplica(t)
 
 	files := 0
 	err := filepath.WalkDir(cfg.Dir, func(path string, d fs.DirEntry, err error) error {
@@ -100,13 +100,13 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 // No matter where the last write was cut short, all earlier writes must survive.
 func TestTornTailIsDiscarded(t *testing.T) {
 	t.Parallel()
-	cfg, states := filled(t)
-	whole, err := os.ReadFile(file(cfg))
+	cfg, states := populatedReplica(t)
+	whole, err := os.ReadFile(stateFile(cfg))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	starts := records(t, whole)
+	starts := recordOffsets(t, whole)
 	last := starts[len(starts)-2]
 	for _, cut := range []int{last + 1, last + 4, last + 20, len(whole) - 1} {
 		rest := len(whole) - cut
@@ -115,17 +115,17 @@ func TestTornTailIsDiscarded(t *testing.T) {
 			if bytes.Equal(tail, whole[cut:]) {
 				continue // encrypted bytes are random, so the tail may match the real data by chance
 			}
-			if err := os.WriteFile(file(cfg), append(bytes.Clone(whole[:cut]), tail...), 0o600); err != nil {
+			if err := os.WriteFile(stateFile(cfg), append(bytes.Clone(whole[:cut]), tail...), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			if got, _ := offline(t, cfg); got != states[len(states)-2] {
+			if got, _ := readOffline(t, cfg); got != states[len(states)-2] {
 				t.Errorf("tail %s at byte %d of %d: state = %s, want %s", name, cut, len(whole), got, states[len(states)-2])
 			}
 		}
 	}
 
 	// The repaired file must open again with the same state.
-	if got, _ := offline(t, cfg); got != states[len(states)-2] {
+	if got, _ := readOffline(t, cfg); got != states[len(states)-2] {
 		t.Errorf("state after reopening = %s, want the state before the last write", got)
 	}
 }
@@ -146,19 +146,19 @@ func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cfg, _ := filled(t)
-			b, err := os.ReadFile(file(cfg))
+			cfg, _ := populatedReplica(t)
+			b, err := os.ReadFile(stateFile(cfg))
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := os.WriteFile(file(cfg), damage(bytes.Clone(b), records(t, b)), 0o600); err != nil {
+			if err := os.WriteFile(stateFile(cfg), damage(bytes.Clone(b), recordOffsets(t, b)), 0o600); err != nil {
 				t.Fatal(err)
 			}
 
-			if got, rev := offline(t, cfg); got != "" || !rev.IsZero() {
+			if got, rev := readOffline(t, cfg); got != "" || !rev.IsZero() {
 				t.Errorf("the corrupt file was served as %s at revision %v, want no state", got, rev)
 			}
-			if _, err := os.Stat(file(cfg) + ".damaged"); err != nil {
+			if _, err := os.Stat(stateFile(cfg) + ".damaged"); err != nil {
 				t.Errorf("the corrupt file was not set aside: %v", err)
 			}
 
@@ -170,7 +170,7 @@ func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 
 			want := dump(t, r)
 			stop()
-			if got, _ := offline(t, cfg); got != want {
+			if got, _ := readOffline(t, cfg); got != want {
 				t.Errorf("persisted state after the refetch = %s, want %s", got, want)
 			}
 		})
@@ -179,7 +179,7 @@ func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 
 func TestForeignFileIsRejectedAndKept(t *testing.T) {
 	t.Parallel()
-	original, states := filled(t)
+	original, states := populatedReplica(t)
 	for name, change := range map[string]func(*replica.Config){
 		"another seal": func(c *replica.Config) { c.Seal = newSeal("another") },
 		"another mesh": func(c *replica.Config) { c.MeshID = "mesh-2" },
@@ -192,14 +192,14 @@ func TestForeignFileIsRejectedAndKept(t *testing.T) {
 		}
 	}
 
-	if got, _ := offline(t, original); got != states[len(states)-1] {
+	if got, _ := readOffline(t, original); got != states[len(states)-1] {
 		t.Errorf("state with the original configuration = %s, want it unchanged", got)
 	}
 }
 
 func TestDirectoryIsLockedByOneProcess(t *testing.T) {
 	t.Parallel()
-	cfg, _ := filled(t)
+	cfg, _ := populatedReplica(t)
 	r, err := replica.Open(cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -210,7 +210,7 @@ func TestDirectoryIsLockedByOneProcess(t *testing.T) {
 	}
 }
 
-func TestTheFileIsCompacted(t *testing.T) {
+func TestStateFileIsCompacted(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	cfg := config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s})))
@@ -223,12 +223,12 @@ func TestTheFileIsCompacted(t *testing.T) {
 	want := dump(t, r)
 	stop()
 
-	info, err := os.Stat(file(cfg))
+	info, err := os.Stat(stateFile(cfg))
 	if err != nil || info.Size() > 2*cfg.CompactBytes {
 		t.Errorf("file size = %d bytes (error %v) after 400 KiB of changes to one key, want at most twice CompactBytes",
 			info.Size(), err)
 	}
-	if got, _ := offline(t, cfg); got != want {
+	if got, _ := readOffline(t, cfg); got != want {
 		t.Error("the state differs after compaction and restart")
 	}
 }
@@ -251,11 +251,11 @@ func TestStateIsServedFromMemoryIfDiskFails(t *testing.T) {
 	if err := os.Remove(blocked); err != nil {
 		t.Fatal(err)
 	}
-	waittest.Eventually(t, "the state file is written", func() bool { _, err := os.Stat(file(cfg)); return err == nil })
+	waittest.Eventually(t, "the state file is written", func() bool { _, err := os.Stat(stateFile(cfg)); return err == nil })
 
 	want := dump(t, r)
 	stop()
-	if got, _ := offline(t, cfg); got != want {
+	if got, _ := readOffline(t, cfg); got != want {
 		t.Errorf("persisted state = %s, want %s", got, want)
 	}
 }
@@ -279,7 +279,7 @@ func TestChild(t *testing.T) {
 	}
 }
 
-func TestKilledInTheMiddleOfWrites(t *testing.T) {
+func TestServedStateSurvivesKillDuringWrites(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	src := serve(t, replica.ServerConfig{Reader: s})
@@ -297,14 +297,14 @@ func TestKilledInTheMiddleOfWrites(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		var said store.Revision
+		var lastServed store.Revision
 		lines := bufio.NewScanner(out)
 		read := make(chan struct{})
 		enough := make(chan struct{})
 		go func() {
 			defer close(read)
 			for n := 0; lines.Scan(); n++ {
-				fmt.Sscanf(lines.Text(), "has %d.%d", &said.Epoch, &said.Index)
+				fmt.Sscanf(lines.Text(), "has %d.%d", &lastServed.Epoch, &lastServed.Index)
 				if n == 40+10*round {
 					close(enough)
 				}
@@ -321,17 +321,17 @@ func TestKilledInTheMiddleOfWrites(t *testing.T) {
 				}
 				killed = true
 			case <-read:
-				t.Fatalf("round %d: the child exited before it was killed, after serving revision %v", round, said)
+				t.Fatalf("round %d: the child exited before it was killed, after serving revision %v", round, lastServed)
 			default:
 			}
 		}
 
 		<-read
 		_ = child.Wait()
-		got, rev := offline(t, cfg)
-		if rev.Before(said) || got != states[rev] {
+		got, rev := readOffline(t, cfg)
+		if rev.Before(lastServed) || got != states[rev] {
 			t.Fatalf("round %d: state at %v after kill -9 = %.200s, want the source's state at a revision of at least %v",
-				round, rev, got, said)
+				round, rev, got, lastServed)
 		}
 	}
 }

@@ -17,7 +17,7 @@ import (
 
 // A revoked node receives all commits up to the one that revokes its own record, and nothing after it.
 // Without that commit, it would keep serving from its last view.
-func TestRevokedNodeReceivesOnlyItsRevocation(t *testing.T) {
+func TestRevokedNodeReceivesCommitsOnlyUpToItsRevocation(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	src := serve(t, replica.WithLinger(replica.ServerConfig{
@@ -37,21 +37,21 @@ func TestRevokedNodeReceivesOnlyItsRevocation(t *testing.T) {
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("node/node-1", "active")))
 
 	txntest.Commit(t, s, txntest.Put("before", "1", "secret/x", "1"))
-	told := txntest.Commit(t, s, txntest.Put("node/node-1", "revoked", "key", "revoked"))
+	revokedAt := txntest.Commit(t, s, txntest.Put("node/node-1", "revoked", "key", "revoked"))
 	txntest.Commit(t, s, txntest.Put("after", "1"))
 
-	txntest.Wait(t, r, told)
+	txntest.Wait(t, r, revokedAt)
 	waittest.Eventually(t, "the replica has been disconnected and has retried", func() bool { return src.streams.Load() > 2 })
-	if got := dump(t, r); r.Revision() != told || !strings.Contains(got, "revoked") ||
+	if got := dump(t, r); r.Revision() != revokedAt || !strings.Contains(got, "revoked") ||
 		!strings.Contains(got, "before") || strings.Contains(got, "secret/x") || strings.Contains(got, "after") {
 		t.Errorf("replica has %s at revision %v, want everything except secrets, up to revision %v",
-			got, r.Revision(), told)
+			got, r.Revision(), revokedAt)
 	}
 }
 
 // scriptedSource sends its first message, waits until the node's disk is busy writing it, sends the rest,
 // and then denies the node.
-type script struct {
+type scriptedSource struct {
 	iapmeshv1.MeshServiceClient
 	grpc.ClientStream
 	messages []*iapmeshv1.Change
@@ -60,16 +60,16 @@ type script struct {
 	ended    chan struct{} // closed once the node has ended the stream
 }
 
-func (s *script) Follow(
+func (s *scriptedSource) Follow(
 	ctx context.Context, _ ...grpc.CallOption,
 ) (grpc.BidiStreamingClient[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse], error) {
 	context.AfterFunc(ctx, func() { close(s.ended) })
 	return s, nil
 }
 
-func (s *script) Send(*iapmeshv1.FollowRequest) error { return nil }
+func (s *scriptedSource) Send(*iapmeshv1.FollowRequest) error { return nil }
 
-func (s *script) Recv() (*iapmeshv1.FollowResponse, error) {
+func (s *scriptedSource) Recv() (*iapmeshv1.FollowResponse, error) {
 	if s.sent == len(s.messages) {
 		return nil, fault.New(fault.Denied, "revoked")
 	}
@@ -82,12 +82,12 @@ func (s *script) Recv() (*iapmeshv1.FollowResponse, error) {
 }
 
 // blockingSeal simulates a disk that is busy until the stream has ended.
-type late struct {
+type blockingSeal struct {
 	seal
-	src *script
+	src *scriptedSource
 }
 
-func (l late) Seal(plaintext, context []byte) ([]byte, error) {
+func (l blockingSeal) Seal(plaintext, context []byte) ([]byte, error) {
 	close(l.src.busy)
 	<-l.src.ended
 	return l.seal.Seal(plaintext, context)
@@ -98,13 +98,13 @@ func (l late) Seal(plaintext, context []byte) ([]byte, error) {
 func TestChangesReceivedBeforeStreamEndAreApplied(t *testing.T) {
 	t.Parallel()
 	for range 20 { // repeat, because the outcome could depend on scheduling
-		messages := append(replica.Parts(reset(3, "a"), "all"), replica.Parts(commit(4, "b", false), "")...)
-		src := &script{messages: messages, busy: make(chan struct{}), ended: make(chan struct{})}
+		messages := append(replica.Parts(resetChange(3, "a"), "all"), replica.Parts(commitChange(4, "b", false), "")...)
+		src := &scriptedSource{messages: messages, busy: make(chan struct{}), ended: make(chan struct{})}
 		left := make(chan struct{})
 		dials := 0 // accessed only by Run's goroutine
 
 		cfg := config(t.TempDir(), dial(t))
-		cfg.Seal = late{newSeal("node"), src}
+		cfg.Seal = blockingSeal{newSeal("node"), src}
 		cfg.Dial = func(context.Context) (iapmeshv1.MeshServiceClient, string, error) {
 			if dials++; dials == 1 {
 				return src, "script", nil
@@ -117,8 +117,8 @@ func TestChangesReceivedBeforeStreamEndAreApplied(t *testing.T) {
 
 		r, stop := open(t, cfg)
 		<-left
-		if got := r.Revision(); got != at(4) {
-			t.Fatalf("replica revision = %v, want %v, the last one sent", got, at(4))
+		if got := r.Revision(); got != revisionAt(4) {
+			t.Fatalf("replica revision = %v, want %v, the last one sent", got, revisionAt(4))
 		}
 		stop()
 	}

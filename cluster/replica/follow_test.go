@@ -273,7 +273,7 @@ func TestFollowerFailsOverToAnotherSource(t *testing.T) {
 }
 
 // followSilently accepts a stream and never sends anything.
-func silent(
+func followSilently(
 	_ string, stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse],
 ) error {
 	<-stream.Context().Done()
@@ -283,7 +283,7 @@ func silent(
 func TestFollowerLeavesUnresponsiveSource(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
-	mute := listen(t, &source{follow: silent})
+	mute := listen(t, &source{follow: followSilently})
 	var log strings.Builder // written only by Run's goroutine
 	rotation := dial(t, mute)
 	cfg := config(t.TempDir(), rotation)
@@ -324,7 +324,7 @@ func TestStateNeverRollsBack(t *testing.T) {
 				return err
 			}
 		}
-		return silent("", stream)
+		return followSilently("", stream)
 	}
 
 	pushy := listen(t, &source{follow: old})
@@ -347,7 +347,7 @@ func TestStateNeverRollsBack(t *testing.T) {
 	}
 }
 
-func TestAnotherMeshIsRefused(t *testing.T) {
+func TestFollowRefusesNodeOfAnotherMesh(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	src := serve(t, replica.ServerConfig{Reader: s, MeshID: "mesh-2"})
@@ -371,7 +371,7 @@ func TestAnotherMeshIsRefused(t *testing.T) {
 	}
 }
 
-func TestARefusedNodeIsCutOff(t *testing.T) {
+func TestRevokedFollowerIsDisconnected(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	var refused atomic.Bool
@@ -395,7 +395,7 @@ func TestARefusedNodeIsCutOff(t *testing.T) {
 }
 
 // After etcd was restored, the server learns only while it waits in Scope that the node's record is gone.
-func TestForgottenNodeGetsNoReset(t *testing.T) {
+func TestNodeWithoutRecordGetsNoState(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	txntest.Commit(t, s, txntest.Put("k", "1"))

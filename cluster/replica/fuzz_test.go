@@ -11,26 +11,26 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func at(index uint64) store.Revision { return store.Revision{Epoch: 1, Index: index} }
+func revisionAt(index uint64) store.Revision { return store.Revision{Epoch: 1, Index: index} }
 
-func reset(index uint64, keys ...string) store.Change {
-	c := store.Change{Revision: at(index), Reset: true}
+func resetChange(index uint64, keys ...string) store.Change {
+	c := store.Change{Revision: revisionAt(index), Reset: true}
 	for _, k := range keys {
-		c.Entries = append(c.Entries, store.Entry{Key: k, Value: []byte("v"), Revision: at(index)})
+		c.Entries = append(c.Entries, store.Entry{Key: k, Value: []byte("v"), Revision: revisionAt(index)})
 	}
 	return c
 }
 
-func commit(index uint64, key string, deleted bool) store.Change {
-	return store.Change{Revision: at(index),
-		Entries: []store.Entry{{Key: key, Value: []byte("w"), Revision: at(index), Deleted: deleted}}}
+func commitChange(index uint64, key string, deleted bool) store.Change {
+	return store.Change{Revision: revisionAt(index),
+		Entries: []store.Entry{{Key: key, Value: []byte("w"), Revision: revisionAt(index), Deleted: deleted}}}
 }
 
 // FuzzFile checks that arbitrary records are loaded safely, and that a valid file with some bytes
 // overwritten yields at most its original changes.
 func FuzzFile(f *testing.F) {
-	records := replica.Records(replica.Payload(reset(3, "a", "b")),
-		replica.Payload(commit(4, "a", true), commit(5, "c", false)), replica.Payload(commit(6, "d", false)))
+	records := replica.Records(replica.Payload(resetChange(3, "a", "b")),
+		replica.Payload(commitChange(4, "a", true), commitChange(5, "c", false)), replica.Payload(commitChange(6, "d", false)))
 	f.Add(records, 0, []byte{})
 	f.Add(records, len(records)-3, []byte{})
 	f.Add(records, 100, []byte{1})
@@ -40,15 +40,15 @@ func FuzzFile(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte, where int, with []byte) {
 		// These records are authentic but malformed. No attacker can create them, but they must still do no harm.
 		changes, _, err := replica.LoadRecords(replica.Records(b, with))
-		check(t, changes, err)
+		checkLoadedChanges(t, changes, err)
 		changes, _, err = replica.LoadRecords(b)
-		check(t, changes, err)
+		checkLoadedChanges(t, changes, err)
 
 		damaged := slices.Clone(records)
 		where = max(0, min(where, len(damaged)))
 		copy(damaged[where:], with)
 		changes, end, err := replica.LoadRecords(damaged)
-		check(t, changes, err)
+		checkLoadedChanges(t, changes, err)
 		if err == nil && end > int64(len(damaged)) || len(changes) > 4 {
 			t.Errorf("loaded %d changes up to byte %d of %d, want at most 4 and an end within the file",
 				len(changes), end, len(damaged))
@@ -57,7 +57,7 @@ func FuzzFile(f *testing.F) {
 }
 
 // checkLoadedChanges fails the test if a load succeeded without yielding an initial state.
-func check(t *testing.T, changes []store.Change, err error) {
+func checkLoadedChanges(t *testing.T, changes []store.Change, err error) {
 	t.Helper()
 	if err == nil && (len(changes) == 0 || changes[0].Revision.IsZero()) {
 		t.Errorf("LoadRecords returned %+v without an error, want an error for a file without a state", changes)
@@ -68,7 +68,7 @@ func check(t *testing.T, changes []store.Change, err error) {
 // nothing changes.
 func FuzzMessages(f *testing.F) {
 	var seed []byte
-	for _, c := range []store.Change{reset(3, "a", "b"), commit(4, "a", true), commit(5, "c", false)} {
+	for _, c := range []store.Change{resetChange(3, "a", "b"), commitChange(4, "a", true), commitChange(5, "c", false)} {
 		for _, p := range replica.Parts(c, "") {
 			b, err := proto.Marshal(p)
 			if err != nil {

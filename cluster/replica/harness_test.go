@@ -56,9 +56,9 @@ func (s seal) Open(sealed, context []byte) ([]byte, error) {
 	return s.AEAD.Open(nil, nil, sealed, context)
 }
 
-type tcp struct{ net.Listener }
+type tcpTransport struct{ net.Listener }
 
-func (tcp) Dial(_, addr string, timeout time.Duration) (net.Conn, error) {
+func (tcpTransport) Dial(_, addr string, timeout time.Duration) (net.Conn, error) {
 	return net.DialTimeout("tcp", addr, timeout)
 }
 
@@ -71,7 +71,7 @@ func newStore(t testing.TB) *raftstore.Store {
 	}
 
 	s, err := raftstore.Open(raftstore.Config{
-		Dir: t.TempDir(), NodeID: "control-1", Transport: tcp{l}, Seal: newSeal("store"), Bootstrap: true,
+		Dir: t.TempDir(), NodeID: "control-1", Transport: tcpTransport{l}, Seal: newSeal("store"), Bootstrap: true,
 		Heartbeat: 300 * time.Millisecond, History: history, DiskStall: time.Hour,
 	})
 	if err != nil {
@@ -166,29 +166,29 @@ func client(t testing.TB, addr, node string) iapmeshv1.MeshServiceClient {
 }
 
 // roundRobinDialer dials the sources in turn.
-type rotation struct {
+type roundRobinDialer struct {
 	mu      sync.Mutex
 	clients []iapmeshv1.MeshServiceClient
 	addrs   []string
 	next    int
 }
 
-func dial(t testing.TB, sources ...*source) *rotation {
-	r := &rotation{}
+func dial(t testing.TB, sources ...*source) *roundRobinDialer {
+	r := &roundRobinDialer{}
 	for _, s := range sources {
 		r.add(t, s)
 	}
 	return r
 }
 
-func (r *rotation) add(t testing.TB, s *source) {
+func (r *roundRobinDialer) add(t testing.TB, s *source) {
 	c := client(t, s.addr, "node-1")
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.clients, r.addrs = append(r.clients, c), append(r.addrs, s.addr)
 }
 
-func (r *rotation) Dial(context.Context) (iapmeshv1.MeshServiceClient, string, error) {
+func (r *roundRobinDialer) Dial(context.Context) (iapmeshv1.MeshServiceClient, string, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.clients) == 0 {
@@ -201,7 +201,7 @@ func (r *rotation) Dial(context.Context) (iapmeshv1.MeshServiceClient, string, e
 
 // config returns a replica configuration with a long Silence timeout, because a loaded machine occasionally
 // pauses for a second.
-func config(dir string, r *rotation) replica.Config {
+func config(dir string, r *roundRobinDialer) replica.Config {
 	return replica.Config{Dir: dir, Seal: newSeal("node"), MeshID: mesh, Dial: r.Dial, History: history,
 		PingEvery: 50 * time.Millisecond, Silence: patience}
 }

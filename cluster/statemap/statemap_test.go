@@ -21,7 +21,7 @@ func write(m *statemap.Map, index uint64, key string) {
 }
 
 // replaceState publishes a whole new state, without a change that leads to it.
-func whole(m *statemap.Map, index uint64, keys ...string) {
+func replaceState(m *statemap.Map, index uint64, keys ...string) {
 	txn := statemap.NewTxn()
 	txn.Write(entries(keys), nil, at(index))
 	m.Publish(txn.Commit(at(index)), nil)
@@ -82,13 +82,13 @@ func TestNewMapHasNoState(t *testing.T) {
 	}
 
 	next := watch(t, m, store.Revision{})
-	whole(m, 3, "a", "b")
+	replaceState(m, 3, "a", "b")
 	wantNext(t, next, "reset 1.3 a b")
 }
 
 // If the state is replaced at the same revision, every watch that saw the old state gets the new one
 // exactly once.
-func TestAReplacedStateResetsAtItsRevision(t *testing.T) {
+func TestReplacedStateResetsWatchesAtSameRevision(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(at(1), 8)
 	write(m, 2, "a")
@@ -96,7 +96,7 @@ func TestAReplacedStateResetsAtItsRevision(t *testing.T) {
 	wantNext(t, began, "reset 1.2 a")
 	wantNext(t, caughtUp, "1.2 a")
 
-	whole(m, 2, "a", "b")
+	replaceState(m, 2, "a", "b")
 	wantNext(t, began, "reset 1.2 a b")
 	wantNext(t, caughtUp, "reset 1.2 a b")
 
@@ -176,7 +176,7 @@ func TestWatchResumesOnlyWithinSameHistory(t *testing.T) {
 func TestListIsInKeyOrderAndByPrefix(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(at(1), 8)
-	whole(m, 2, "node/a", "node/a/b", "node/b", "node0", "node", "nodf", "m", "node/é", "node/\U0010ffff", "node/A",
+	replaceState(m, 2, "node/a", "node/a/b", "node/b", "node0", "node", "nodf", "m", "node/é", "node/\U0010ffff", "node/A",
 		"Node/a", "node.x")
 
 	for prefix, want := range map[string]string{

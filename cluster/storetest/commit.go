@@ -263,7 +263,7 @@ func testCallerKeepsBuffers(t *testing.T, h Harness) {
 	}
 }
 
-func testFinishedContext(t *testing.T, h Harness) {
+func testCanceledContext(t *testing.T, h Harness) {
 	ctx, cancel := context.WithCancel(testContext(t))
 	cancel()
 	if rev, err := h.Store.Commit(ctx, put("k", "v")); err == nil {

@@ -95,7 +95,7 @@ func testLeadEnds(t *testing.T, h Harness) {
 	again.end(t)
 }
 
-func testLeadSeeksAgain(t *testing.T, h Harness) {
+func testLeadRestartsAfterReturn(t *testing.T, h Harness) {
 	l := lead(t, h.Store)
 	l.term(t)
 	l.again <- struct{}{}

@@ -102,7 +102,7 @@ func testWatchesSeeWholeCommits(t *testing.T, h ReaderHarness) {
 	wg.Wait()
 }
 
-func testForgotten(t *testing.T, h ReaderHarness) {
+func testWatchAfterDiscardedHistory(t *testing.T, h ReaderHarness) {
 	if h.Forget == nil {
 		t.Skip("this harness cannot discard the reader's history")
 	}

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestWhoMayOpenWhat(t *testing.T) {
+func TestAccessCommandListsRoutesAndUsers(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

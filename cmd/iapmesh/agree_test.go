@@ -26,7 +26,7 @@ import (
 func pick(r *rand.Rand, of ...string) string { return of[r.IntN(len(of))] }
 
 // rootPaths maps each route that randomConfiguration changes to its path prefix.
-var firstPages = map[string]string{"billing": "/", "admin": "/admin"}
+var rootPaths = map[string]string{"billing": "/", "admin": "/admin"}
 
 // randomConfiguration returns a configuration with random rules for the routes billing and admin, which
 // share a host and an application.
@@ -43,11 +43,11 @@ func randomConfiguration(r *rand.Rand, mesh *nodetest.Mesh) string {
 	docs = append(docs[:3], strings.Replace(docs[1], "name: dev\nscim_token: {secret: dev-client}", "name: other", 1),
 		route("far", nodetest.EchoHost, "/far", "us-east"), route("near", nodetest.EchoHost, "/near", "eu-west"))
 	for _, name := range []string{"billing", "admin"} {
-		docs = append(docs, route(name, nodetest.FinanceHost, firstPages[name], pick(r, "eu-west", "us-east"))+
+		docs = append(docs, route(name, nodetest.FinanceHost, rootPaths[name], pick(r, "eu-west", "us-east"))+
 			fmt.Sprintf("identity_providers: [%s]\nallow: [%s]\n%s\n%s\n", pick(r, "dev", "dev", "dev, other", "other"),
 				pick(r, "{anyone: true}", "{authenticated: true}", "{emails: [ana@example.com]}",
 					"{authenticated: true, methods: read}"),
-				pick(r, "", "deny: [{anyone: true, paths: ["+strings.TrimSuffix(firstPages[name], "/")+"/x/]}]",
+				pick(r, "", "deny: [{anyone: true, paths: ["+strings.TrimSuffix(rootPaths[name], "/")+"/x/]}]",
 					"deny: [{emails: [bob@example.com]}]"),
 				pick(r, "", "exact_paths: true", "allow_paths: [encoded_slash, semicolon]",
 					"assertion: {claim_headers: {Impersonate-User: email}}")))
@@ -80,7 +80,7 @@ func (p probe) allowed() bool { return p.status < http.StatusBadRequest }
 func (p probe) decided() bool { return p.allowed() || p.status == http.StatusForbidden }
 
 // consistencyChecker compares the output of CLI commands with the actual behavior of a mesh's proxies.
-type agreement struct {
+type consistencyChecker struct {
 	*commandLine
 	entry *nodetest.Region
 	file  string // path of the current configuration
@@ -96,7 +96,7 @@ func TestCommandsAgreeWithProxies(t *testing.T) {
 	r := rand.New(rand.NewPCG(24, 11))
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.AddNode("us-east", "proxy")
-	a := &agreement{commandLine: newCommandLine(t, mesh), entry: mesh.In("eu-west"),
+	a := &consistencyChecker{commandLine: newCommandLine(t, mesh), entry: mesh.In("eu-west"),
 		file: filepath.Join(t.TempDir(), "mesh.yaml"), seen: map[string]int{}}
 
 	callers := []*caller{a.signIn(r, "ana"), a.signIn(r, "bob"), a.signIn(r, "mallory")}
@@ -141,7 +141,7 @@ func TestCommandsAgreeWithProxies(t *testing.T) {
 	}
 }
 
-func (a *agreement) signIn(r *rand.Rand, name string) *caller {
+func (a *consistencyChecker) signIn(r *rand.Rand, name string) *caller {
 	c := &caller{Session: a.entry.SignIn(name + "@example.com")}
 	_ = c.Visit(a.entry, nodetest.FinanceHost, "/").Body.Close() // obtains the session cookie for that host
 	c.client = c.Client(func(ctx context.Context) (net.Conn, error) {
@@ -159,7 +159,7 @@ func (a *agreement) signIn(r *rand.Rand, name string) *caller {
 	return c
 }
 
-func (a *agreement) write(file, text string) {
+func (a *consistencyChecker) write(file, text string) {
 	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 		a.t.Fatal(err)
 	}
@@ -167,7 +167,7 @@ func (a *agreement) write(file, text string) {
 
 // decode runs a command with -o json and decodes its output. It ignores the exit status, because some
 // commands print a result and then exit with a non-zero status.
-func (a *agreement) decode(into any, args ...string) {
+func (a *consistencyChecker) decode(into any, args ...string) {
 	a.t.Helper()
 	if out, _ := a.run(append(args, "-o", "json")...); json.Unmarshal([]byte(out), into) != nil {
 		a.t.Fatalf("command %q printed %q, want valid JSON", args, out)
@@ -175,7 +175,7 @@ func (a *agreement) decode(into any, args ...string) {
 }
 
 // fetch repeats a request until the response is not a server error.
-func (a *agreement) fetch(c *caller, method, host, path string) (resp *http.Response, body []byte) {
+func (a *consistencyChecker) fetch(c *caller, method, host, path string) (resp *http.Response, body []byte) {
 	a.mesh.Eventually("an answer to "+host+path, func() bool {
 		req, err := http.NewRequestWithContext(a.t.Context(), method, a.entry.URL(host, path), nil)
 		if err != nil {
@@ -191,7 +191,7 @@ func (a *agreement) fetch(c *caller, method, host, path string) (resp *http.Resp
 	return resp, body
 }
 
-func (a *agreement) send(c *caller, p *probe) {
+func (a *consistencyChecker) send(c *caller, p *probe) {
 	resp, _ := a.fetch(c, p.method, nodetest.FinanceHost, p.path)
 	p.status, p.id = resp.StatusCode, resp.Header.Get("X-Request-Id")
 	a.seen[fmt.Sprint(p.status)]++
@@ -199,7 +199,7 @@ func (a *agreement) send(c *caller, p *probe) {
 
 // checkPolicyCommands compares `policy explain` and `policy test` with the proxy's response. These commands
 // work offline and know of no blocks, so a blocked user is treated as anonymous.
-func (a *agreement) checkPolicyCommands(c *caller, p probe) {
+func (a *consistencyChecker) checkPolicyCommands(c *caller, p probe) {
 	args := []string{"policy", "explain", "-f", a.file, "-o", "json", "--region", "eu-west", "--method", p.method,
 		"--url", "https://" + nodetest.FinanceHost + p.path}
 	who := "anonymous: true"
@@ -225,7 +225,7 @@ func (a *agreement) checkPolicyCommands(c *caller, p probe) {
 
 // checkExplain runs `explain` for a request that was made under the previous configuration. Its verdict on
 // the current configuration must match the response that the same request got just now.
-func (a *agreement) checkExplain(c *caller, then, now probe) {
+func (a *consistencyChecker) checkExplain(c *caller, then, now probe) {
 	if then.id == "" || !then.decided() || now.status == http.StatusBadRequest {
 		return
 	}
@@ -247,7 +247,7 @@ func (a *agreement) checkExplain(c *caller, then, now probe) {
 }
 
 // checkDiff checks that `diff` announced every response that changed, and no others.
-func (a *agreement) checkDiff(c *caller, before []probe, diff *access.Preview) {
+func (a *consistencyChecker) checkDiff(c *caller, before []probe, diff *access.Preview) {
 	for what, effects := range map[string][]access.Effect{"gain": diff.Gains, "loss": diff.Losses} {
 		listed, requests := c.blocked && len(effects) > 0, 0 // a blocked user counts as "anyone"
 		for _, e := range effects {
@@ -278,14 +278,14 @@ func (a *agreement) checkDiff(c *caller, before []probe, diff *access.Preview) {
 	}
 }
 
-func (a *agreement) checkAccessAndPortal(c *caller) {
+func (a *consistencyChecker) checkAccessAndPortal(c *caller) {
 	var list iapmeshv1.ListAccessResponse
 	if err := protojson.Unmarshal([]byte(a.eventually(nil, "access", c.User, "-o", "json")), &list); err != nil {
 		a.t.Fatal(err)
 	}
 
 	_, portal := a.fetch(c, "GET", nodetest.SignInHost, "/.iapmesh/routes")
-	for route, path := range firstPages {
+	for route, path := range rootPaths {
 		p := c.probes[slices.IndexFunc(c.probes, func(p probe) bool { return p.path == path })]
 		row := list.Access[slices.IndexFunc(list.Access, func(a *iapmeshv1.Access) bool { return a.Route == route })]
 		if row.Now != p.allowed() || p.allowed() && row.Answer == iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO ||

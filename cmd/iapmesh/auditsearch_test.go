@@ -13,7 +13,7 @@ import (
 // noWarning matches standard error if it contains nothing but the notice about a slow call.
 const noWarning = `\A(?:waiting.*\n)*\z`
 
-func TestKeySearchCoversEveryKeyOfAName(t *testing.T) {
+func TestAuditSearchByKeyNameCoversAllKeysWithThatName(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -33,13 +33,13 @@ func TestKeySearchCoversEveryKeyOfAName(t *testing.T) {
 	line.eventually([]string{"1 join refused"}, "trace", "key", leaked)
 
 	reissued := mesh.IssueKey("edge", nil).ID
-	line.eventuallyNotes(0, "omits 2 unrelated keys", "trace", "key", "edge")
+	line.eventuallyStderr(0, "omits 2 unrelated keys", "trace", "key", "edge")
 
 	want := []string{"action=key.issue", "action=key.rotate", "action=key.revoke", "deny  key/" + leaked,
 		"key=" + successor, "key=" + reissued}
 	line.eventually(want, "query", "audit", "--key", "edge")
 	line.eventually(want, "query", "audit", "edge")
-	line.eventuallyNotes(0, noWarning, "query", "audit", "--key", "edge")
+	line.eventuallyStderr(0, noWarning, "query", "audit", "--key", "edge")
 
 	out := line.eventually([]string{reissued}, "query", "audit", "--key", reissued)
 	if strings.Contains(out, leaked) {
@@ -61,7 +61,7 @@ func TestKeySearchCoversEveryKeyOfAName(t *testing.T) {
 	line.eventually(want, "query", "audit", "edge")
 }
 
-func TestSearchForUserAndChanges(t *testing.T) {
+func TestAuditQueryFiltersByUserAndKind(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -81,9 +81,9 @@ func TestSearchForUserAndChanges(t *testing.T) {
 		t.Errorf("--kind admin shows a key rotation, want it omitted:\n%s", out)
 	}
 
-	line.eventuallyNotes(0, noWarning, "query", "audit", "--kind", "change", "--region", "eu-west")
-	line.eventuallyNotes(0, `warning: unknown kind "signin": did you mean "sign_in"`,
+	line.eventuallyStderr(0, noWarning, "query", "audit", "--kind", "change", "--region", "eu-west")
+	line.eventuallyStderr(0, `warning: unknown kind "signin": did you mean "sign_in"`,
 		"query", "audit", "--kind", "signin")
-	line.eventuallyNotes(0, `warning: unknown region "eu-wset": did you mean "eu-west"`,
+	line.eventuallyStderr(0, `warning: unknown region "eu-wset": did you mean "eu-west"`,
 		"query", "audit", "--region", "eu-wset", "-o", "json")
 }

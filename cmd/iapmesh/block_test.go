@@ -13,7 +13,7 @@ import (
 // The identity provider in these tests has a fixed ID for each user, so dev/earlier stands for an ID that
 // ana had in the past.
 
-func TestABlockFollowsTheAddress(t *testing.T) {
+func TestBlockAppliesToOtherAccountsWithSameEmail(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -23,16 +23,16 @@ func TestABlockFollowsTheAddress(t *testing.T) {
 	saved, colleague := mesh.Save("before"), eu.SignIn(bob)
 	line.eventually([]string{bob + " can access"}, "access", bob)
 
-	line.says(2, "require --block", "", "revoke", "user", "dev/1", "--all-providers")
-	line.says(1, "its email address is not", "", "revoke", "user", "dev/1", "--block", "--all-providers")
-	line.says(0, "bob@example.com at dev. Other known accounts with this address are exempt: "+colleague.Subject,
+	line.expectOutput(2, "require --block", "", "revoke", "user", "dev/1", "--all-providers")
+	line.expectOutput(1, "its email address is not", "", "revoke", "user", "dev/1", "--block", "--all-providers")
+	line.expectOutput(0, "bob@example.com at dev. Other known accounts with this address are exempt: "+colleague.Subject,
 		"", "revoke", "user", "dev/mallory", "--block", "--email", bob, "--wait")
 	eu.Serves(colleague, http.StatusOK)
 
-	line.says(0, "ana@example.com at all providers", "", "revoke", "user", "other/earlier", "--block", "--email", ana,
+	line.expectOutput(0, "ana@example.com at all providers", "", "revoke", "user", "other/earlier", "--block", "--email", ana,
 		"--all-providers", "--force", "--wait")
-	line.says(0, "the block on other/earlier also applies", "", "get", "revocations")
-	line.says(0, "has blocked", "", "access", ana, "--group", "dev/engineering")
+	line.expectOutput(0, "the block on other/earlier also applies", "", "get", "revocations")
+	line.expectOutput(0, "has blocked", "", "access", ana, "--group", "dev/engineering")
 	if got := eu.TrySignIn(ana).Header.Get("X-Iapmesh-Response"); got != "blocked" {
 		t.Errorf("sign-in with another ID and the blocked address: response = %q, want \"blocked\"", got)
 	}
@@ -55,7 +55,7 @@ func TestABlockFollowsTheAddress(t *testing.T) {
 	mesh.Eventually("the block is in force after the restore",
 		func() bool { return eu.TrySignIn(ana).Header.Get("X-Iapmesh-Response") == "blocked" })
 
-	line.says(0, "blocked user", "", "revoke", "user", colleague.Subject, "--block", "--account-only", "--force")
+	line.expectOutput(0, "blocked user", "", "revoke", "user", colleague.Subject, "--block", "--account-only", "--force")
 	for _, r := range mesh.Revocations() {
 		if r.Revocation.Value == colleague.Subject && len(r.Revocation.Addresses) > 0 {
 			t.Errorf("--account-only blocked the addresses %v, want none", r.Revocation.Addresses)
@@ -63,7 +63,7 @@ func TestABlockFollowsTheAddress(t *testing.T) {
 	}
 }
 
-func TestASignedBlockEndsAllOfAnAddress(t *testing.T) {
+func TestSignedBlockEndsSessionsAndStreamsOfEmail(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -75,7 +75,7 @@ func TestASignedBlockEndsAllOfAnAddress(t *testing.T) {
 	stream := edge.Events(session)
 
 	mesh.Cut(edge.Name)
-	line.says(4, "ana@example.com at dev", "", "revoke", "user", "dev/earlier", "--block", "--email", ana,
+	line.expectOutput(4, "ana@example.com at dev", "", "revoke", "user", "dev/earlier", "--block", "--email", ana,
 		"--address", edge.API())
 	edge.Serves(session, http.StatusUnauthorized)
 	mesh.Eventually("the user's event stream has ended", func() bool {

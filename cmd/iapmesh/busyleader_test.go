@@ -91,7 +91,7 @@ func TestAdviceOnLaggingNodesNeedsNoFullStatus(t *testing.T) {
 	}
 }
 
-func TestCascadeOutlastsOneSlowLookup(t *testing.T) {
+func TestCascadeSurvivesOneTimedOutLookup(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -11,17 +11,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheAuditLogVerifiesAfterAWrongClock(t *testing.T) {
+func TestAuditLogVerifiesAfterClockJump(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	const ahead = 45 * 24 * time.Hour
 	mesh := nodetest.Start(t, "eu-west")
-	s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
+	s := &meshFixture{newCommandLine(t, mesh), mesh.In("eu-west")}
 	ana := s.home.SignIn("ana@example.com")
 
 	s.home.Jump(ahead)
-	s.awaitStatus("the status warns of the clock jump", 0, func(warnings []*iapmeshv1.Warning) bool { return !isGreen(warnings) })
+	s.awaitStatus("the status warns of the clock jump", 0, func(warnings []*iapmeshv1.Warning) bool { return !hasNoWarnings(warnings) })
 	s.doctorSays(1, "the clock has jumped forward")
 	s.home.Stop() // restart, so that a run begins in the future
 	s.home.Start()
@@ -32,7 +32,7 @@ func TestTheAuditLogVerifiesAfterAWrongClock(t *testing.T) {
 	s.home.Start()
 	s.home.AwaitReady()
 	s.home.Serves(ana, http.StatusOK)
-	s.awaitStatus("no warning", 0, isGreen)
+	s.awaitStatus("no warning", 0, hasNoWarnings)
 
 	var out string
 	defer func() {

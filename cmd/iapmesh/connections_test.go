@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestConnectionsBehindNAT(t *testing.T) {
+func TestConnectionsBehindNATCanBeListedAndEnded(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -55,29 +55,29 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	if out, _ := line.run("get", "connections", "--user", "ANA@example.com", "--route", "press", "-o", "name"); out != id+"\n" {
 		t.Errorf("get connections with filters printed %q, want only the connection's ID", out)
 	}
-	line.says(0, "none", "", "get", "connections", "--route", "echo")
+	line.expectOutput(0, "none", "", "get", "connections", "--route", "echo")
 
 	for _, command := range [][2]string{{"get", "connections"}, {"audit", "query"}} {
-		line.says(0, `currently has no route "perss"`, "", command[0], command[1], "--route", "perss")
-		line.says(0, "the full email address", "", command[0], command[1], "--user", "ana")
+		line.expectOutput(0, `currently has no route "perss"`, "", command[0], command[1], "--route", "perss")
+		line.expectOutput(0, "the full email address", "", command[0], command[1], "--user", "ana")
 	}
 	out, _ := line.run("get", "connections", "--route", "press", "--user", "bob@example.com")
 	if out != "none\n" {
 		t.Errorf("get connections with valid filters that match nothing printed %q, want \"none\" without a hint", out)
 	}
 
-	line.says(0, "the range is empty", "", "audit", "query", "--since", "2026-12-29", "--until", "2026-12-29")
-	line.says(0, "the range is empty", "", "audit", "query", "--since", "1h", "--until", "2h")
-	line.says(0, "", "", "audit", "query", "--since", "2h", "--until", "1h")
-	line.says(0, `"complete": true`, "", "get", "connections", "-o", "json")
-	line.says(0, server, "", "describe", "connection", id)
+	line.expectOutput(0, "the range is empty", "", "audit", "query", "--since", "2026-12-29", "--until", "2026-12-29")
+	line.expectOutput(0, "the range is empty", "", "audit", "query", "--since", "1h", "--until", "2h")
+	line.expectOutput(0, "", "", "audit", "query", "--since", "2h", "--until", "1h")
+	line.expectOutput(0, `"complete": true`, "", "get", "connections", "-o", "json")
+	line.expectOutput(0, server, "", "describe", "connection", id)
 
 	short := strings.ToUpper(id[:8])
-	line.says(0, id, "", "get", "connection", short)
-	line.says(2, "can only be used with connections", "", "get", "nodes", "--user", "ana@example.com")
+	line.expectOutput(0, id, "", "get", "connection", short)
+	line.expectOutput(2, "can only be used with connections", "", "get", "nodes", "--user", "ana@example.com")
 
-	line.says(2, "--reason is required", "", "delete", "connection", id)
-	line.says(0, "confirmed by plant-1 and eu-west-1", "", "delete", "connection", short,
+	line.expectOutput(2, "--reason is required", "", "delete", "connection", id)
+	line.expectOutput(0, "confirmed by plant-1 and eu-west-1", "", "delete", "connection", short,
 		"--reason", "the press is serviced")
 	select {
 	case err := <-ended:
@@ -88,7 +88,7 @@ func TestConnectionsBehindNAT(t *testing.T) {
 		t.Fatal("the connection is still open after delete connection, want it closed")
 	}
 
-	line.says(1, "no connection "+id, "", "delete", "connection", id, "--reason", "again")
+	line.expectOutput(1, "no connection "+id, "", "delete", "connection", id, "--reason", "again")
 	line.eventually([]string{"connection.end", "admin/", id}, "audit", "query", "--kind", "admin", "-o", "json")
 	line.eventually([]string{"ended by admin/", "the press is serviced"}, "audit", "query", "--request", id, "-o", "json")
 	line.eventually([]string{"action=connection.end"}, "audit", "query", id[:8])
@@ -119,5 +119,5 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	line.eventually([]string{"the connection was " + idle}, "explain", id)
 
 	plant.Stop()
-	line.says(1, "no response from plant-1 (plant)", "", "get", "connections")
+	line.expectOutput(1, "no response from plant-1 (plant)", "", "get", "connections")
 }

@@ -53,7 +53,7 @@ func (c *commandLine) doctorSays(status int, want ...string) (got string) {
 	return got
 }
 
-func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
+func TestDoctorReportsConfigurationMistakes(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -106,7 +106,7 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 	cli.eventually([]string{"1 of 1 nodes up, 3 warnings\n"}, "status") // warnings do not change the exit status from 0
 }
 
-func TestDoctorWithADeadRegion(t *testing.T) {
+func TestDoctorReportsDownRegion(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

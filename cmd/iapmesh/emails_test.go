@@ -89,28 +89,28 @@ func TestUnverifiedAddressIsReportedButGrantsNoRole(t *testing.T) {
 	// The verified address gives the role, although the groups are unknown.
 	ana := &commandLine{t, mesh, t.TempDir() + "/ana.json"}
 	must.Get(must.Get(adminlogin.New(mesh, eu).Person(t.Context(), sharedAddress)).Save(ana.profile))
-	ana.says(0, "owner", "", "whoami")
+	ana.expectOutput(0, "owner", "", "whoami")
 	mesh.SetConsoleRoles("command_line: true, operators: [corp/staff], viewers: " + entry)
-	ana.says(1, "has the role viewer", "", "revoke", "user", claimant)
+	ana.expectOutput(1, "has the role viewer", "", "revoke", "user", claimant)
 
 	// The verified address can also make Ana the editor of a zone.
 	mesh.Apply("{kind: Zone, name: shop, editors: {hosts: [shop.example.com], groups: " + entry + "}}")
 	mesh.SetConsoleRoles("command_line: true, operators: [corp/staff]")
-	ana.says(0, "shop", "", "whoami")
-	ana.says(0, "editor (zone shop)", "", "get", "admins")
+	ana.expectOutput(0, "shop", "", "whoami")
+	ana.expectOutput(0, "editor (zone shop)", "", "get", "admins")
 
 	// A block by address applies only to the verified account, and the command still reports the other one.
 	line.eventually([]string{"corp/ana"}, "get", "users")
-	line.says(0, "revoke user "+quotedClaimant+" --block", "", "revoke", "user", sharedAddress, "--block", "--wait")
-	ana.says(1, "the account is blocked", "", "get", "routes")
+	line.expectOutput(0, "revoke user "+quotedClaimant+" --block", "", "revoke", "user", sharedAddress, "--block", "--wait")
+	ana.expectOutput(1, "the account is blocked", "", "get", "routes")
 	shows("/", claimant+", operator")
 
-	line.says(0, "blocked user", "", "revoke", "user", claimant, "--block", "--all-providers", "--email", sharedAddress)
-	line.says(1, "the blocked account", "", "get", "sessions", sharedAddress)
+	line.expectOutput(0, "blocked user", "", "revoke", "user", claimant, "--block", "--all-providers", "--email", sharedAddress)
+	line.expectOutput(1, "the blocked account", "", "get", "sessions", sharedAddress)
 
 	// The block has recorded the address, so this command does not ignore the account, and must not warn.
-	line.says(0, "unblocked", "", "unblock", "user", "corp/ana")
-	line.says(0, "", "", "unblock", "user", sharedAddress)
+	line.expectOutput(0, "unblocked", "", "unblock", "user", "corp/ana")
+	line.expectOutput(0, "", "", "unblock", "user", sharedAddress)
 }
 
 func checkLookupsNameClaimant(t *testing.T, line *commandLine) {
@@ -120,11 +120,11 @@ func checkLookupsNameClaimant(t *testing.T, line *commandLine) {
 		"get memberships": 1, "access": 1, "revoke user": 1, "unblock user": 1, "delete revocation": 1,
 		"get connections --user": 0, "get recordings --user": 0, "query audit": 0, "query audit --user": 0,
 	} {
-		line.says(status, "iapmesh "+command+" "+quotedClaimant, "", append(strings.Fields(command), sharedAddress)...)
+		line.expectOutput(status, "iapmesh "+command+" "+quotedClaimant, "", append(strings.Fields(command), sharedAddress)...)
 	}
 
-	line.says(1, "claimed without verification by", "", "get", "users", sharedAddress)
-	line.says(1, "iapmesh access "+quotedClaimant, "", "explain", sharedAddress)
-	line.says(1, quotedClaimant+" --block --all-providers --email "+sharedAddress, "",
+	line.expectOutput(1, "claimed without verification by", "", "get", "users", sharedAddress)
+	line.expectOutput(1, "iapmesh access "+quotedClaimant, "", "explain", sharedAddress)
+	line.expectOutput(1, quotedClaimant+" --block --all-providers --email "+sharedAddress, "",
 		"revoke", "user", sharedAddress, "--block", "--all-providers")
 }

@@ -21,10 +21,10 @@ func TestBlockedDeviceIsListedUntilUnblocked(t *testing.T) {
 	line := newCommandLine(t, nodetest.StartWithDevices(t, "eu-west"))
 	addLaptops(line)
 
-	line.says(0, "blocked device", "", "revoke", "device", "laptops/C02XK1", "--block")
-	line.says(0, "laptops/c02xk1  blocked", "", "get", "device/laptops/C02XK1")
-	line.says(1, "no block found", "", "unblock", "user", "laptops/c02xk1")
+	line.expectOutput(0, "blocked device", "", "revoke", "device", "laptops/C02XK1", "--block")
+	line.expectOutput(0, "laptops/c02xk1  blocked", "", "get", "device/laptops/C02XK1")
+	line.expectOutput(1, "no block found", "", "unblock", "user", "laptops/c02xk1")
 
-	line.says(0, "device laptops/c02xk1", "", "unblock", "devices", "laptops/C02XK1")
-	line.says(0, `"devices": []`, "", "get", "devices", "-o", "json")
+	line.expectOutput(0, "device laptops/c02xk1", "", "unblock", "devices", "laptops/C02XK1")
+	line.expectOutput(0, `"devices": []`, "", "get", "devices", "-o", "json")
 }

@@ -14,7 +14,7 @@ import (
 )
 
 // requestID checks the status of a response, and returns its request ID.
-func idOf(t *testing.T, resp *http.Response, status int) string {
+func requestID(t *testing.T, resp *http.Response, status int) string {
 	t.Helper()
 	defer resp.Body.Close()
 	if resp.StatusCode != status {
@@ -39,7 +39,7 @@ func (c *commandLine) viewer() *commandLine {
 	return &commandLine{c.t, c.mesh, path}
 }
 
-func TestARequestIsExplainedByThePoliciesOfItsDay(t *testing.T) {
+func TestExplainUsesPoliciesInForceAtRequestTime(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -49,9 +49,9 @@ func TestARequestIsExplainedByThePoliciesOfItsDay(t *testing.T) {
 	cli, eu := newCommandLine(t, mesh).viewer(), mesh.In("eu-west")
 
 	ana, bob := eu.SignIn("ana@example.com"), eu.SignInAt("bob@example.com", nodetest.FinanceHost)
-	refused := idOf(t, ana.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusForbidden)
-	allowed := idOf(t, bob.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusOK)
-	forbidden := idOf(t, bob.Visit(eu, nodetest.FinanceHost, "/admin/users"), http.StatusForbidden)
+	refused := requestID(t, ana.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusForbidden)
+	allowed := requestID(t, bob.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusOK)
+	forbidden := requestID(t, bob.Visit(eu, nodetest.FinanceHost, "/admin/users"), http.StatusForbidden)
 
 	const same = "the request gets the same decision"
 	cli.eventually([]string{"ana@example.com was denied access to billing: not in the group finance\n", same,
@@ -92,7 +92,7 @@ func TestARequestIsExplainedByThePoliciesOfItsDay(t *testing.T) {
 	}
 }
 
-func TestRefusalsThatNoPolicyMadeAreExplained(t *testing.T) {
+func TestExplainCoversRefusalsWithoutPolicyDecision(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -105,24 +105,24 @@ func TestRefusalsThatNoPolicyMadeAreExplained(t *testing.T) {
 
 	const nothing = "No policy was involved in this response"
 	want := map[string][]string{
-		idOf(t, ana.Visit(eu, "localhost", "/x"), http.StatusNotFound): {"No route matches localhost/x\n", nothing},
-		idOf(t, ana.Visit(eu, nodetest.EchoHost, "/gone"), http.StatusBadGateway): {
+		requestID(t, ana.Visit(eu, "localhost", "/x"), http.StatusNotFound): {"No route matches localhost/x\n", nothing},
+		requestID(t, ana.Visit(eu, nodetest.EchoHost, "/gone"), http.StatusBadGateway): {
 			"was allowed to access gone, but the request failed: ", "connection refused", "the same decision"},
-		idOf(t, ana.Visit(eu, nodetest.SignInHost, "/.iapmesh/callback?state=x&code=y"), http.StatusBadRequest): {
+		requestID(t, ana.Visit(eu, nodetest.SignInHost, "/.iapmesh/callback?state=x&code=y"), http.StatusBadRequest): {
 			"Somebody could not sign in: ", "the state is not valid", nothing},
-		idOf(t, mesh.Program("script", "").Post(eu, nodetest.EchoHost, "/form"), http.StatusUnauthorized): {
+		requestID(t, mesh.Program("script", "").Post(eu, nodetest.EchoHost, "/form"), http.StatusUnauthorized): {
 			"A user could not access echo: not signed in\n", nothing},
 	}
 
 	mesh.Revoke(ana)
-	want[idOf(t, ana.Post(eu, nodetest.EchoHost, "/form"), http.StatusUnauthorized)] = []string{
+	want[requestID(t, ana.Post(eu, nodetest.EchoHost, "/form"), http.StatusUnauthorized)] = []string{
 		"ana@example.com could not access echo: their session was revoked\n", nothing}
 
 	mesh.Cut("us-east")
 	mesh.Eventually("the view of us-east is too old", func() bool {
 		return bob.Poll(far, nodetest.FinanceHost, "/") == http.StatusServiceUnavailable
 	})
-	want[idOf(t, bob.Visit(far, nodetest.FinanceHost, "/"), http.StatusServiceUnavailable)] = []string{
+	want[requestID(t, bob.Visit(far, nodetest.FinanceHost, "/"), http.StatusServiceUnavailable)] = []string{
 		"bob@example.com could not access billing: the view on us-east-1 was stale\n", "the same decision",
 		"Now it would be allowed: in the group finance."}
 	mesh.Heal("us-east")
@@ -132,7 +132,7 @@ func TestRefusalsThatNoPolicyMadeAreExplained(t *testing.T) {
 	}
 }
 
-func TestDiffSaysWhoGainsAndWhoLoses(t *testing.T) {
+func TestDiffReportsUsersWhoGainOrLoseAccess(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -140,8 +140,8 @@ func TestDiffSaysWhoGainsAndWhoLoses(t *testing.T) {
 	mesh.Apply(billingFor(mesh, "allow: [{groups: [dev/finance]}]"))
 	cli, eu := newCommandLine(t, mesh).viewer(), mesh.In("eu-west")
 	ana, bob := eu.SignIn("ana@example.com"), eu.SignInAt("bob@example.com", nodetest.FinanceHost)
-	idOf(t, ana.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusForbidden)
-	idOf(t, bob.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusOK)
+	requestID(t, ana.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusForbidden)
+	requestID(t, bob.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusOK)
 
 	file := filepath.Join(t.TempDir(), "mesh.yaml")
 	if err := os.WriteFile(file, []byte(billingFor(mesh, "allow: [{groups: [dev/engineering], methods: read}]")), 0o600); err != nil {
@@ -164,7 +164,7 @@ func TestDiffSaysWhoGainsAndWhoLoses(t *testing.T) {
 	cli.eventually([]string{"billing  billing.localhost  http://", "1 healthy  in group dev/finance\n"}, "get", "routes")
 }
 
-func TestTimeoutLimitsAllOfDiff(t *testing.T) {
+func TestTimeoutAppliesToWholeDiffCommand(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -38,7 +38,7 @@ func wantRefusedContents(t *testing.T, args ...string) {
 
 // The product guards a flag if its help text has the placeholder FILE. The test selects flags by name
 // instead, so that it catches a missing placeholder.
-func TestEveryFileFlagRefusesContents(t *testing.T) {
+func TestEveryFileFlagRefusesPastedContents(t *testing.T) {
 	t.Parallel()
 	root := newRootCommand(cli.New(strings.NewReader(""), io.Discard, io.Discard))
 	named := []string{"profile-out", "key-out", "tls-key", "console-key", "config"}
@@ -68,7 +68,7 @@ func TestEveryFileFlagRefusesContents(t *testing.T) {
 	}
 }
 
-func TestContentsInPlaceOfAPathAreNotPrinted(t *testing.T) {
+func TestFileContentsPassedAsPathAreNotPrinted(t *testing.T) {
 	t.Parallel()
 	wantRefusedContents(t, "status", "--profile", pastedProfile)
 	wantRefusedContents(t, "--profile="+pastedKey, "status")
@@ -79,7 +79,7 @@ func TestContentsInPlaceOfAPathAreNotPrinted(t *testing.T) {
 	wantRefusedContents(t, "run", "--join-key-env", pastedKey)
 }
 
-func TestContentsInTheEnvironmentAreNotPrinted(t *testing.T) {
+func TestFileContentsInEnvironmentAreNotPrinted(t *testing.T) {
 	t.Setenv("IAPMESH_PROFILE", pastedProfile)
 	wantRefusedContents(t, "status")
 	wantRefusedContents(t, "admin", "login", "console.localhost:1")
@@ -88,7 +88,7 @@ func TestContentsInTheEnvironmentAreNotPrinted(t *testing.T) {
 	wantRefusedContents(t, "run")
 }
 
-func TestErrorsNameOrdinaryPaths(t *testing.T) {
+func TestErrorsIncludeOrdinaryPaths(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "missing.json")
 
@@ -97,7 +97,7 @@ func TestErrorsNameOrdinaryPaths(t *testing.T) {
 	}
 }
 
-func TestAnotherProgramsArgumentsAreNotChecked(t *testing.T) {
+func TestArgumentsAfterDoubleDashAreNotChecked(t *testing.T) {
 	t.Parallel()
 	root := newRootCommand(cli.New(strings.NewReader(""), io.Discard, io.Discard))
 

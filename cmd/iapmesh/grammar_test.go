@@ -132,7 +132,7 @@ func TestTokenAndConnectSkipAdministrativeCommands(t *testing.T) {
 	}
 }
 
-func TestTypeSlashName(t *testing.T) {
+func TestTypeSlashNameArgumentsAreSplit(t *testing.T) {
 	t.Parallel()
 	for typed, want := range map[string]string{
 		"get route/billing":                      "get route billing",
@@ -151,7 +151,7 @@ func TestTypeSlashName(t *testing.T) {
 		"delete node/x route/y": "delete node/x route/y",
 		"get node/--all":        "get node/--all",
 	} {
-		if got, stderr := understand(t, strings.Fields(typed)...); got != want || stderr != "" {
+		if got, stderr := parseCommandLine(t, strings.Fields(typed)...); got != want || stderr != "" {
 			t.Errorf("iapmesh %s\n got: %q\nwant: %q\n%s", typed, got, want, stderr)
 		}
 	}

@@ -127,7 +127,7 @@ func withLoopbackNetworks(script string, addresses []string) string {
 	})
 }
 
-func TestScriptOf(t *testing.T) {
+func TestScriptOfConvertsGuideToTestscript(t *testing.T) {
 	t.Parallel()
 	script, commands := scriptOf(
 		"# A guide\n\n```sh\niapmesh check --key-file /etc/iapmesh/a.key   # offline\niapmesh x 'y' \\\n  " +

@@ -18,7 +18,7 @@ var (
 	// command.
 	onlyLooks = regexp.MustCompile(`^(! )?(stdout|stderr|exists|grep|status\d|kill|wait|certificate) |` +
 		`^sh -ec 'test [^>]*$|^iapmesh (run|status|get|describe|check|doctor|(query|verify) audit) `)
-	makesSituation = regexp.MustCompile(`^(iapmesh|cp|mv|rm) `)
+	setsUpScenario = regexp.MustCompile(`^(iapmesh|cp|mv|rm) `)
 	writtenFile    = regexp.MustCompile(`(?:--key-out|--profile-out|--out|^cp .*|^mv .*) (\S+)`)
 )
 
@@ -39,7 +39,7 @@ func hiddenWork(guide string) (steps []string) {
 				continue
 			}
 
-			allowed := (i == 0 || block[1] == "incident") && makesSituation.MatchString(command)
+			allowed := (i == 0 || block[1] == "incident") && setsUpScenario.MatchString(command)
 			for _, file := range writtenFile.FindAllStringSubmatch(command, -1) {
 				name := path.Base(file[1])
 				used := regexp.MustCompile(`[ /=@(]` + regexp.QuoteMeta(name) + `[\s)]`).MatchString(commands)
@@ -53,7 +53,7 @@ func hiddenWork(guide string) (steps []string) {
 	return steps
 }
 
-func TestGuidesHideNoStepOfTheReader(t *testing.T) {
+func TestGuidesShowEveryStepTheReaderMustRun(t *testing.T) {
 	t.Parallel()
 	for _, guide := range guides(t) {
 		text, err := os.ReadFile(guide)
@@ -66,7 +66,7 @@ func TestGuidesHideNoStepOfTheReader(t *testing.T) {
 	}
 }
 
-func TestHiddenWorkIsFound(t *testing.T) {
+func TestHiddenWorkFindsDisallowedSteps(t *testing.T) {
 	t.Parallel()
 	want := []string{
 		"exec iapmesh key issue --name a --key-out a.key",

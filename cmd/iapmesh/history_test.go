@@ -30,14 +30,14 @@ func (c *commandLine) listedRevisions(args ...string) (revisions []string) {
 	return revisions
 }
 
-func TestHistoryAndUndo(t *testing.T) {
+func TestHistoryListsChangesAndUndoRevertsThem(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.Start(t, "eu-west")
 	line := newCommandLine(t, mesh)
 	created := cli.RevisionText(mesh.Apply(payrollRouteFor("finance")).Revision)
-	line.says(0, "update", payrollRouteFor("interns"), "apply", "-f", "-", "--reason", "ticket\x1b[2J\n7")
+	line.expectOutput(0, "update", payrollRouteFor("interns"), "apply", "-f", "-", "--reason", "ticket\x1b[2J\n7")
 	updated := line.listedRevisions()[0]
 
 	got := strings.Join(line.listedRevisions("route/payroll", "--limit", "0"), " ")
@@ -53,7 +53,7 @@ func TestHistoryAndUndo(t *testing.T) {
 	}
 
 	viewer := &commandLine{t, mesh, filepath.Join(t.TempDir(), "viewer.json")}
-	line.says(0, "vic", "", "issue", "admin", "vic", "--role", "viewer", "--profile-out", viewer.profile)
+	line.expectOutput(0, "vic", "", "issue", "admin", "vic", "--role", "viewer", "--profile-out", viewer.profile)
 
 	for _, step := range []struct {
 		who     *commandLine
@@ -87,7 +87,7 @@ func TestHistoryAndUndo(t *testing.T) {
 		{line, "undo --reason typo --yes " + updated, 1, "already undone"},
 		{line, "undo --reason unused --yes -o json " + created, 0, `"action": "delete"`},
 	} {
-		step.who.says(step.status, step.want, "", strings.Fields(step.command)...)
+		step.who.expectOutput(step.status, step.want, "", strings.Fields(step.command)...)
 	}
 }
 

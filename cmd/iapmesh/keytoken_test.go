@@ -16,7 +16,7 @@ import (
 // TestKeysThatRequirePlatformToken runs the scripts in testdata/token with two extra commands. "token FILE
 // KEY-NAME SUBJECT" writes a platform token. "hides FILE" fails if the last standard error contains any
 // part of the token in FILE.
-func TestKeysThatDemandAToken(t *testing.T) {
+func TestKeysThatRequirePlatformToken(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

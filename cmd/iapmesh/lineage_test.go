@@ -60,7 +60,7 @@ func (c *commandLine) eventually(want []string, args ...string) (stdout string) 
 }
 
 // lineageOutput is the JSON output of `key lineage`.
-type told struct {
+type lineageOutput struct {
 	Lineage, Activity json.RawMessage
 	Logs              struct {
 		Nodes, Verified int
@@ -70,10 +70,10 @@ type told struct {
 	activity iapmeshv1.SummarizeResponse
 }
 
-func (c *commandLine) lineage(key string, args ...string) *told {
+func (c *commandLine) lineage(key string, args ...string) *lineageOutput {
 	c.t.Helper()
 	out, status := c.run(append([]string{"key", "lineage", key, "-o", "json"}, args...)...)
-	var got told
+	var got lineageOutput
 	if err := json.Unmarshal([]byte(out), &got); err != nil || status != 0 {
 		c.t.Fatalf("key lineage: exit status %d, JSON error %v; want status 0 and valid JSON: %.500s", status, err, out)
 	}
@@ -88,7 +88,7 @@ func (c *commandLine) lineage(key string, args ...string) *told {
 }
 
 // tree formats the keys, their nodes and the nodes' session counts, as in "fleet: far-1 1, near-1 0".
-func (g *told) tree() string {
+func (g *lineageOutput) tree() string {
 	var lines []string
 	for _, k := range g.lineage.Keys {
 		var nodes []string
@@ -105,7 +105,7 @@ func (g *told) tree() string {
 }
 
 // counts formats the activity from the audit log, as in "echo allow both 1 …".
-func (g *told) counts() string {
+func (g *lineageOutput) counts() string {
 	var lines []string
 	for _, k := range g.activity.Keys {
 		text := fmt.Sprintf("%d sign-ins, %s", k.SignIns, strings.Join(k.Subjects, " "))
@@ -118,7 +118,7 @@ func (g *told) counts() string {
 }
 
 // The lineage must report exactly what a key was used for, and also what cannot be known yet.
-func TestLineageTellsWhatAKeyTouched(t *testing.T) {
+func TestLineageReportsNodesSessionsAndActivityOfKey(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -140,7 +140,7 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 	wantCounts := "1 sign-ins, " + strings.Join(slices.Sorted(slices.Values([]string{ana.Subject, bob.Subject})),
 		" ") +
 		", echo allow both 1, echo allow minting 1, echo allow serving 1"
-	var got *told
+	var got *lineageOutput
 	mesh.Eventually("the lineage of fleet is "+wantTree+" with "+wantCounts, func() bool {
 		got = cli.lineage("fleet")
 		return got.tree() == wantTree && got.counts() == wantCounts && got.Logs.Verified == 3

@@ -79,7 +79,7 @@ func TestIdleCLIWaitsForLeader(t *testing.T) {
 func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 	params := scriptParams(t)
 	params.Dir = filepath.Join("testdata", dir)
-	port, postgres, ssh := shouts(t), shouts(t), shouts(t)
+	port, postgres, ssh := startUppercaseServer(t), startUppercaseServer(t), startUppercaseServer(t)
 	mesh.Apply(fmt.Sprintf(tcpRoutesYAML, port) + fmt.Sprintf(gatewayRoutesYAML, postgres, ssh))
 
 	setup := params.Setup
@@ -240,7 +240,7 @@ func confirmLogin() {
 
 // startUppercaseServer starts a TCP application that echoes its input in upper case once the client has
 // sent everything. It returns the port.
-func shouts(t *testing.T) string {
+func startUppercaseServer(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestExplainAndDiffKnowTheConventionalEndpoints(t *testing.T) {
+func TestExplainAndDiffKnowDefaultMCPEndpoints(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -21,7 +21,7 @@ func TestExplainAndDiffKnowTheConventionalEndpoints(t *testing.T) {
 		return fmt.Sprintf("{kind: Route, name: echo, hosts: [%s], mcp: {%s}, identity_providers: [dev], "+
 			"upstreams: [{url: %q}], allow: [{authenticated: true, %s}]}", nodetest.EchoHost, mcp, l.server.URL, tools)
 	}
-	l.says(0, "only at / and /mcp", route("", "tools: [search]"), "apply", "-f", "-", "--wait")
+	l.expectOutput(0, "only at / and /mcp", route("", "tools: [search]"), "apply", "-f", "-", "--wait")
 
 	var refused []string
 	for path, accept := range map[string]string{"/admin": "text/event-stream", "/mcp": "*/*"} {
@@ -38,12 +38,12 @@ func TestExplainAndDiffKnowTheConventionalEndpoints(t *testing.T) {
 	}
 
 	atRoot := route("at_root: true", "tools: [search]")
-	l.says(0, nodetest.EchoHost+"/mcp", atRoot, "diff", "-f", "-", "--requests", "0")
-	l.says(0, "POST "+nodetest.EchoHost+"/ with tool (other)", route("", ""), "diff", "-f", "-", "--requests", "0")
+	l.expectOutput(0, nodetest.EchoHost+"/mcp", atRoot, "diff", "-f", "-", "--requests", "0")
+	l.expectOutput(0, "POST "+nodetest.EchoHost+"/ with tool (other)", route("", ""), "diff", "-f", "-", "--requests", "0")
 
 	// With every tool allowed, the only access left to gain is outside the MCP endpoints.
 	mesh.Apply(route("", `tools: ["*"]`))
-	l.says(0, nodetest.EchoHost+"/x", route("", ""), "diff", "-f", "-", "--requests", "0")
+	l.expectOutput(0, nodetest.EchoHost+"/x", route("", ""), "diff", "-f", "-", "--requests", "0")
 
 	// The requests are explained with the configuration that was in force when they were made.
 	mesh.Apply(atRoot)

@@ -10,18 +10,18 @@ import (
 
 // expectOutput runs a command with the given standard input. The command must exit with status and print
 // want on standard output or standard error. If want is empty, it must print no warning.
-func (c *commandLine) says(status int, want, stdin string, args ...string) {
+func (c *commandLine) expectOutput(status int, want, stdin string, args ...string) {
 	c.t.Helper()
 	var out, errs strings.Builder
 	got := run(c.t.Context(), append(args, "--profile", c.profile, "--timeout", patience.String()),
 		strings.NewReader(stdin), &out, &errs)
-	said := out.String() + errs.String()
-	if got != status || !strings.Contains(said, want) || want == "" && strings.Contains(said, "warning:") {
-		c.t.Errorf("iapmesh %q: exit status = %d, want %d and %q in the output:\n%s", args, got, status, want, said)
+	output := out.String() + errs.String()
+	if got != status || !strings.Contains(output, want) || want == "" && strings.Contains(output, "warning:") {
+		c.t.Errorf("iapmesh %q: exit status = %d, want %d and %q in the output:\n%s", args, got, status, want, output)
 	}
 }
 
-func TestCommandsCheckTheNamesOfUsers(t *testing.T) {
+func TestCommandsValidateUserNames(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -40,9 +40,9 @@ func TestCommandsCheckTheNamesOfUsers(t *testing.T) {
 		"dev/ana@example.com": "did you mean " + meant, "dev/" + strings.ToUpper(id): "did you mean " + meant,
 		"service/ci\u00a0": `write "service/ci"`, "ana@example.com;": `write "ana@example.com"`,
 	} {
-		line.says(1, want, "", "revoke", "user", account, "--block")
+		line.expectOutput(1, want, "", "revoke", "user", account, "--block")
 	}
-	line.says(1, "write "+meant, "", "revoke", "user", ana.Subject+" ", "--address", eu.API())
+	line.expectOutput(1, "write "+meant, "", "revoke", "user", ana.Subject+" ", "--address", eu.API())
 	if got := mesh.Revocations(); len(got) > 0 {
 		t.Fatalf("revocations after misspelled names = %v, want none", got)
 	}
@@ -51,25 +51,25 @@ func TestCommandsCheckTheNamesOfUsers(t *testing.T) {
 		"dev/new": "has not signed in", "google/1": `no IdentityProvider "google"`,
 		"service/ci": `service "ci" does not exist`,
 	} {
-		line.says(0, want, "", "revoke", "user", account, "--block")
+		line.expectOutput(0, want, "", "revoke", "user", account, "--block")
 	}
-	line.says(0, "blocked user", "", "revoke", "user", "dev/odd ", "--block", "--force")
-	line.says(0, "deleted the revocation", "", "delete", "revocation", "dev/odd ")
+	line.expectOutput(0, "blocked user", "", "revoke", "user", "dev/odd ", "--block", "--force")
+	line.expectOutput(0, "deleted the revocation", "", "delete", "revocation", "dev/odd ")
 
-	line.says(1, `write "dev/finance"`, "", "access", "--group", "dev/finance ")
-	line.says(1, "write "+meant, "", "access", ana.Subject+"\u200b")
-	line.says(0, `did you mean "dev/engineering"`, "", "access", "--group", "dev/Engineering")
-	line.says(0, `no IdentityProvider "dve"`, "", "access", "--group", "dve/finance")
-	line.says(0, `"subject": "dev/x@example.com"`, "", "access", "dev/x@example.com",
+	line.expectOutput(1, `write "dev/finance"`, "", "access", "--group", "dev/finance ")
+	line.expectOutput(1, "write "+meant, "", "access", ana.Subject+"\u200b")
+	line.expectOutput(0, `did you mean "dev/engineering"`, "", "access", "--group", "dev/Engineering")
+	line.expectOutput(0, `no IdentityProvider "dve"`, "", "access", "--group", "dve/finance")
+	line.expectOutput(0, `"subject": "dev/x@example.com"`, "", "access", "dev/x@example.com",
 		"--group", "dev/finance", "-o", "json")
-	line.says(0, "", "", "access", "--group", "dev/engineering")
-	line.says(0, `write "ana@example.com"`, "", "audit", "query", "--user", "ana@example.com;")
+	line.expectOutput(0, "", "", "access", "--group", "dev/engineering")
+	line.expectOutput(0, `write "ana@example.com"`, "", "audit", "query", "--user", "ana@example.com;")
 
-	line.says(0, "blocked user "+ana.Subject, "", "revoke", "user", "ANA@Example.com", "--block")
-	line.says(0, "", "", "revoke", "user", ana.Subject, "--block")
+	line.expectOutput(0, "blocked user "+ana.Subject, "", "revoke", "user", "ANA@Example.com", "--block")
+	line.expectOutput(0, "", "", "revoke", "user", ana.Subject, "--block")
 }
 
-func TestAUserWhomOnlyTheAuditLogKnowsIsFoundInAnyLetterCase(t *testing.T) {
+func TestRevokeFindsUserInAuditLogCaseInsensitively(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

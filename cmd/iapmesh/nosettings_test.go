@@ -13,7 +13,7 @@ import (
 
 // A new command or object type must be added to testdata/nosettings.txtar, unless it belongs in one of these
 // lists.
-func TestEveryReadCommandIsTriedWithoutSettings(t *testing.T) {
+func TestEveryReadCommandIsTestedWithoutSettings(t *testing.T) {
 	t.Parallel()
 	local := []string{"dev", "setup", "check", "validate", "test policy", "explain policy", "generate key",
 		"rotate seal", "recover", "recover admin", "version"}

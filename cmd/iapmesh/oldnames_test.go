@@ -23,7 +23,7 @@ import (
 )
 
 // readRelease01List returns the lines of a list in testdata that describes the interface of release 0.1.
-func released01(t *testing.T, name string) []string {
+func readRelease01List(t *testing.T, name string) []string {
 	t.Helper()
 	data, err := os.ReadFile(filepath.Join("../../internal/release/compat/testdata/0.1", name))
 	if err != nil {
@@ -36,7 +36,7 @@ func released01(t *testing.T, name string) []string {
 // parseCommandLine runs a command line up to the point where its command would start working. It returns
 // the arguments that the command receives, as a current command line with sorted flags. It also returns
 // standard error, including any error message.
-func understand(t *testing.T, args ...string) (got, stderr string) {
+func parseCommandLine(t *testing.T, args ...string) (got, stderr string) {
 	t.Helper()
 	var out, errs bytes.Buffer
 	c := cli.New(nil, &out, &errs)
@@ -82,7 +82,7 @@ func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
 	t.Parallel()
 	commands, flags := compat.Commands(), compat.Flags()
 	used := map[string]bool{}
-	for _, line := range released01(t, "commands.txt") {
+	for _, line := range readRelease01List(t, "commands.txt") {
 		parts := strings.Split(line, "|")
 		name := strings.TrimSpace(parts[0])
 		for _, flag := range append(strings.Fields(parts[2]), "") {
@@ -115,7 +115,7 @@ func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
 				want = append(want, "error: .*--timeout 0s", "Run ")
 			}
 
-			_, stderr := understand(t, args...)
+			_, stderr := parseCommandLine(t, args...)
 			switch {
 			case removed != "":
 				if !strings.Contains(stderr, "was removed\nInstead: "+removed) {
@@ -163,13 +163,13 @@ func TestOldCommandLinesKeepTheirMeaning(t *testing.T) {
 		"audit query --since 1h --from 2h": "",
 		"snapshot inspect a --snapshot b":  "", "snapshot inspect a b": "", "apply -f m --wait=some": "",
 	} {
-		if got, stderr := understand(t, strings.Fields(old)...); got != want {
+		if got, stderr := parseCommandLine(t, strings.Fields(old)...); got != want {
 			t.Errorf("iapmesh %s\n got: %q\nwant: %q\n%s", old, got, want, stderr)
 		}
 	}
 }
 
-func TestNoHelpShowsAnOldName(t *testing.T) {
+func TestHelpAndCompletionOmitOldNames(t *testing.T) {
 	t.Parallel()
 	show := func(args ...string) string {
 		var out bytes.Buffer
@@ -201,7 +201,7 @@ func TestNoHelpShowsAnOldName(t *testing.T) {
 	}
 }
 
-func TestAdviceNamesTodaysCommands(t *testing.T) {
+func TestMigrationAdviceNamesExistingCommands(t *testing.T) {
 	t.Parallel()
 	var advice string
 	for _, c := range compat.Commands() {
@@ -252,7 +252,7 @@ func readOld(kind, fields string) (err error) {
 func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
 	t.Parallel()
 	var removed []string
-	for _, line := range released01(t, "fields.txt") {
+	for _, line := range readRelease01List(t, "fields.txt") {
 		kind, path, _ := strings.Cut(line, " ")
 		if path == "kind" {
 			continue
@@ -284,7 +284,7 @@ func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
 	}
 }
 
-func TestOldFieldsAreStoredAsTodays(t *testing.T) {
+func TestOldFieldsAreStoredAsCurrentFields(t *testing.T) {
 	t.Parallel()
 	const (
 		route    = "kind: Route\nname: r\nhosts: [r.test]\nupstreams: [{url: \"http://r:80\"}]\n"

@@ -10,14 +10,14 @@ func groupOutages() []outage {
 	return []outage{
 		{name: "the provider sends no claim with groups", route: "billing", failures: 1,
 			causes: []string{`no_groups identity provider dev had no groups in the claim "teams"`},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				right := s.mesh.Configuration()
 				wrong := strings.Replace(right, "oidc:\n", "oidc:\n  groups_claim: teams\n", 1)
-				return breakdown{
+				return injectedFault{
 					served: func() bool { return s.home.Admits("bob@example.com", nodetest.FinanceHost, "/whoami") },
 					breaks: func() {
 						s.mesh.Apply(wrong)
-						s.mesh.Eventually("that another user signs in", getsIn(s.home))
+						s.mesh.Eventually("that another user signs in", canSignInAt(s.home))
 					},
 					repairs: func() { s.mesh.Apply(right) },
 				}
@@ -30,16 +30,16 @@ func ruleOutages() []outage {
 	return []outage{
 		{name: "a route for users has no identity provider", route: "echo", once: missing,
 			causes: []string{"route nobody can sign in to route echo"},
-			setUp:  func(s *scene) breakdown { return s.misconfigured(getsIn(s.home), providers, "") }},
+			setUp:  func(s *meshFixture) injectedFault { return s.misconfigured(canSignInAt(s.home), providers, "") }},
 		{name: "a route without an identity provider admits only Services", route: "echo", once: missing,
 			causes: []string{"rule admits every Service and no user"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				s.mesh.Apply(s.mesh.Configuration() + "---\n{kind: Service, name: ci}")
-				return s.misconfigured(getsIn(s.home), providers, "")
+				return s.misconfigured(canSignInAt(s.home), providers, "")
 			}},
 		{name: "the only group of a route is misspelt", route: "billing", once: "dev/financing",
 			causes: []string{`rule group "dev/financing": no known user has it: did you mean "dev/finance"?`},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				served := func() bool { return s.home.Admits("bob@example.com", nodetest.FinanceHost, "/whoami") }
 				return s.misconfigured(served, "dev/finance", "dev/financing")
 			}},
@@ -48,8 +48,8 @@ func ruleOutages() []outage {
 
 // misconfigured returns a fault that replaces the first occurrence of right in the mesh's configuration
 // with wrong.
-func (s *scene) misconfigured(served func() bool, right, wrong string) breakdown {
+func (s *meshFixture) misconfigured(served func() bool, right, wrong string) injectedFault {
 	config := s.mesh.Configuration()
-	return breakdown{served, func() { s.mesh.Apply(strings.Replace(config, right, wrong, 1)) },
+	return injectedFault{served, func() { s.mesh.Apply(strings.Replace(config, right, wrong, 1)) },
 		func() { s.mesh.Apply(config) }}
 }

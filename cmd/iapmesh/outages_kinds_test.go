@@ -17,52 +17,52 @@ import (
 type noOutage struct{ why, test string }
 
 const (
-	onlyAhead   = "it comes before any user fails"
-	onlyChanges = "users are served; only changes wait"
-	onlyCopies  = "users are served; only the safety of audit records suffers"
-	onlyAlarm   = "users are served; it tells of what somebody did"
-	tooMany     = "too many users get in, not too few"
+	warnsInAdvance        = "it comes before any user fails"
+	delaysOnlyChanges     = "users are served; only changes wait"
+	risksOnlyAuditRecords = "users are served; only the safety of audit records suffers"
+	reportsOnlyAnAction   = "users are served; it tells of what somebody did"
+	admitsTooManyUsers    = "too many users get in, not too few"
 )
 
 var kindsWithoutOutage = map[string]noOutage{
 	"link": {"only the users of one region fail, and the table's meshes cut no single link",
 		"TestCutLinkIsNotBlamedOnTheApplication"},
 	"clock_step": {"it also comes after a sleep, when all are served: a node cannot tell that from a wrong clock",
-		"TestALoneNodeRecoversFromAWrongClock"},
+		"TestSingleNodeRecoversFromWrongClock"},
 	"outbox": {"it follows a long outage of the leader, during which no status can show it",
 		"TestFullOutboxRefusesSignInsAndWarns"},
 	"unrecognized":        {"only a newer node reports one", "TestUnrecognizedWarningsAreShownAboutTheirNode"},
-	"key_rotation":        {onlyAhead, "TestTheStatusSaysWhatWantsAnOperatorsEye"},
-	"certificate":         {onlyAhead + ", and then certificate_missing follows", "TestEveryNodeServesWhatTheLeaderObtains"},
-	"certificate_expires": {onlyAhead, "TestWarningsAboutTheCertificatesOfHosts"},
-	"ssh_ca":              {onlyAhead + ", and then upstream_login follows", "TestSSHCARotation"},
-	"disk":                {onlyAhead + ", and then audit follows", "TestAFullDiskIsAWarningUntilThereIsRoom"},
-	"restart":             {onlyAhead + ", and then node_down follows", "TestHalfRenewedCertificateIsAWarning"},
-	"join_key":            {"users are served; only new machines cannot join", "TestWarningsBeforeAKeyOrAProfileEnds"},
-	"owner_profile":       {onlyChanges, "TestWarningsBeforeAKeyOrAProfileEnds"},
-	"node_silent":         {"node_down names the outage; this comes before the node is gone", "TestASilentNodeIsCountedDown"},
-	"gossip":              {tooMany, "TestANodeWithoutGossipIsAWarningUntilItHasIt"},
-	"node_role":           {onlyCopies, "TestOnlyTheRoleAggregatorIsAdded"},
-	"engine":              {onlyChanges, "TestMeshMovesToEtcdAndBack"},
-	"etcd":                {onlyChanges, "TestOutages"},
-	"no_leader":           {onlyChanges, "TestStatusOverGRPCFollowsFailover"},
-	"node_unreached":      {onlyChanges, "TestOutages"},
-	"audit_copies":        {onlyCopies, "TestNoRecordIsLostWithTheDiskOfAnAggregator"},
-	"audit_export":        {onlyCopies, "TestNewAggregatorWarnsUntilItExportsItsRecords"},
-	"audit_bucket":        {onlyCopies, "TestBucketHasTheLogAndItsOutageRefusesNoUser"},
-	"audit_damage":        {onlyCopies, "TestALostAuditLogWarnsUntilAnOwnerAcceptsIt"},
-	"returned_nodes":      {onlyAlarm, "TestNodesReturnAtOnceAndManyRaiseAWarning"},
-	"owner_recovered":     {onlyAlarm, "TestOnlyAControlNodeRecoversAnOwner"},
-	"self_approval":       {onlyAlarm, "TestRequestsAreLimitedAndEmergenciesAreLoud"},
-	"webhook":             {"users are served; approvers find requests in the portal", "TestAWebhookWarnsUntilItWorks"},
-	"lost_commits":        {tooMany, "TestWhoWasBlockedByForgottenCommitsIsBlockedAgain"},
-	"node_behind":         {tooMany, "TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes"},
-	"restoration_refused": {tooMany, "TestARestoreIntoAUsedEpochSaysWhichEpochToUse"},
-	"unfinished":          {tooMany, "TestCascadeIsStuckOnTheLeaderUntilItMoves"},
-	"user_ids":            {tooMany, "TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt"},
+	"key_rotation":        {warnsInAdvance, "TestStatusWarnsAboutKeyRotationsAndRestores"},
+	"certificate":         {warnsInAdvance + ", and then certificate_missing follows", "TestAllNodesServeCertificatesObtainedByLeader"},
+	"certificate_expires": {warnsInAdvance, "TestMissingOrExpiringHostCertificateCausesWarning"},
+	"ssh_ca":              {warnsInAdvance + ", and then upstream_login follows", "TestSSHCARotation"},
+	"disk":                {warnsInAdvance + ", and then audit follows", "TestNearlyFullDiskWarnsUntilSpaceIsFreed"},
+	"restart":             {warnsInAdvance + ", and then node_down follows", "TestCertificateRenewedWithoutItsKeyCausesWarning"},
+	"join_key":            {"users are served; only new machines cannot join", "TestStatusWarnsBeforeKeyOrOwnerProfileExpires"},
+	"owner_profile":       {delaysOnlyChanges, "TestStatusWarnsBeforeKeyOrOwnerProfileExpires"},
+	"node_silent":         {"node_down names the outage; this comes before the node is gone", "TestSilentNodeWarningCountsDownToRemoval"},
+	"gossip":              {admitsTooManyUsers, "TestNodeWithoutGossipWarnsUntilGossipIsEnabled"},
+	"node_role":           {risksOnlyAuditRecords, "TestAddNodeRoleAllowsOnlyAggregator"},
+	"engine":              {delaysOnlyChanges, "TestMeshMovesToEtcdAndBack"},
+	"etcd":                {delaysOnlyChanges, "TestAddOutagesWarnsAboutDownNodesAndRegions"},
+	"no_leader":           {delaysOnlyChanges, "TestStatusOverGRPCFollowsFailover"},
+	"node_unreached":      {delaysOnlyChanges, "TestAddOutagesWarnsAboutDownNodesAndRegions"},
+	"audit_copies":        {risksOnlyAuditRecords, "TestAuditRecordsSurviveLossOfAggregatorDisk"},
+	"audit_export":        {risksOnlyAuditRecords, "TestNewAggregatorWarnsUntilItExportsItsRecords"},
+	"audit_bucket":        {risksOnlyAuditRecords, "TestBucketStoresAuditLogAndOutageDoesNotAffectUsers"},
+	"audit_damage":        {risksOnlyAuditRecords, "TestLostAuditLogWarnsUntilOwnerAcceptsLoss"},
+	"returned_nodes":      {reportsOnlyAnAction, "TestManyReturningExpiredNodesRaiseWarning"},
+	"owner_recovered":     {reportsOnlyAnAction, "TestOnlyControlNodeCanRecoverOwner"},
+	"self_approval":       {reportsOnlyAnAction, "TestAccessRequestsAreLimitedAndSelfApprovalWarns"},
+	"webhook":             {"users are served; approvers find requests in the portal", "TestFailingWebhookWarnsUntilItWorks"},
+	"lost_commits":        {admitsTooManyUsers, "TestBlockFromLostCommitsIsRestoredFromSurvivingNode"},
+	"node_behind":         {admitsTooManyUsers, "TestStuckNodeDelaysCARotationForTwoMinutes"},
+	"restoration_refused": {admitsTooManyUsers, "TestRestoreIntoUsedEpochSuggestsNextEpoch"},
+	"unfinished":          {admitsTooManyUsers, "TestCascadeDoesNotRevokeCurrentLeader"},
+	"user_ids":            {admitsTooManyUsers, "TestUserIDWarningLastsUntilResolved"},
 }
 
-func TestEachKindOfWarningHasAnOutageOrAReason(t *testing.T) {
+func TestEveryWarningKindHasOutageOrExemption(t *testing.T) {
 	t.Parallel()
 	inTable := map[string]bool{}
 	for _, row := range outages() {

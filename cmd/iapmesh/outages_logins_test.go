@@ -22,7 +22,7 @@ func loginOutages() []outage {
 
 // refusedToken makes a Kubernetes cluster refuse the route's token. The repair happens at the cluster, so
 // only a probe can detect it.
-func refusedToken(s *scene) breakdown {
+func refusedToken(s *meshFixture) injectedFault {
 	ana := s.home.SignIn("ana@example.com")
 	var refuses atomic.Bool
 	cluster := s.mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -47,7 +47,7 @@ func refusedToken(s *scene) breakdown {
 	}
 	kubectl.Jar = nil
 
-	return breakdown{
+	return injectedFault{
 		served: func() bool {
 			res, err := kubectl.Do(r)
 			return err == nil && res.Body.Close() == nil && res.StatusCode == http.StatusOK

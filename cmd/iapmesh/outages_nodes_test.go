@@ -15,22 +15,22 @@ func nodeOutages() []outage {
 	return []outage{
 		{name: "the only proxy of a region stops", route: "echo", failsOver: true,
 			causes: []string{"region_down region us-east is down", "node_down node us-east-1 in us-east is down"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				far := s.mesh.AddNode("us-east", "proxy")
-				return breakdown{getsIn(far), far.Stop, far.Start}
+				return injectedFault{canSignInAt(far), far.Stop, far.Start}
 			}},
 		{name: "the only proxy of a region is quarantined", route: "echo", failsOver: true,
 			causes: []string{"node_quarantined node us-east-1 in us-east is quarantined"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				far := s.mesh.AddNode("us-east", "proxy")
-				return breakdown{getsIn(far), far.Quarantine, far.Release}
+				return injectedFault{canSignInAt(far), far.Quarantine, far.Release}
 			}},
 		{name: "the clock of a proxy is behind", route: "echo",
 			causes: []string{"clock the clock on node us-east-1 is"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				far := s.mesh.AddNode("us-east", "proxy")
 				const off = 3 * time.Minute
-				return breakdown{getsIn(far), func() { far.Drift(-off) }, func() { far.Drift(off) }}
+				return injectedFault{canSignInAt(far), func() { far.Drift(-off) }, func() { far.Drift(off) }}
 			}},
 		{name: "users are sent to a port that is closed", route: "echo", failsOver: true, setUp: closedPort,
 			causes: []string{"user_port there is no connection to 127.0.0.1:1"}},
@@ -40,15 +40,15 @@ func nodeOutages() []outage {
 			causes: []string{"audit no aggregator is accepting audit records"}, setUp: fullSpool,
 			moreRegions: []string{"us-east", "ap-south"}},
 		{name: "a snapshot is restored", route: "echo", causes: []string{"restoration restored under epoch 2"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				saved := s.mesh.Save("before")
-				return breakdown{getsIn(s.home), func() { s.mesh.Restore(saved) }, func() { s.mesh.Confirm() }}
+				return injectedFault{canSignInAt(s.home), func() { s.mesh.Restore(saved) }, func() { s.mesh.Confirm() }}
 			}},
 	}
 }
 
 // closedPort makes a proxy advertise a port where nothing listens. Only doctor checks for that.
-func closedPort(s *scene) breakdown {
+func closedPort(s *meshFixture) injectedFault {
 	far := s.mesh.AddNode("us-east", "proxy")
 	listens := far.Config().Listen.Proxy
 	advertises := func(address string) {
@@ -58,10 +58,10 @@ func closedPort(s *scene) breakdown {
 		far.AwaitReport()
 	}
 
-	return breakdown{
+	return injectedFault{
 		served: func() bool {
 			conn, err := net.Dial("tcp", cmp.Or(far.Config().Advertise.Proxy, listens))
-			return err == nil && conn.Close() == nil && getsIn(far)()
+			return err == nil && conn.Close() == nil && canSignInAt(far)()
 		},
 		breaks: func() {
 			advertises("127.0.0.1:1")
@@ -73,7 +73,7 @@ func closedPort(s *scene) breakdown {
 
 // copiedProxy starts a clone of a proxy, behind a load balancer that sends the user to the machine that
 // started last.
-func copiedProxy(s *scene) breakdown {
+func copiedProxy(s *meshFixture) injectedFault {
 	first := s.mesh.AddNode("us-east", "proxy")
 	first.Stop()
 	second, newest := first.Copy("copy"), first
@@ -81,8 +81,8 @@ func copiedProxy(s *scene) breakdown {
 	first.AwaitReady()
 	first.AwaitReport()
 
-	return breakdown{
-		served: func() bool { return getsIn(newest)() },
+	return injectedFault{
+		served: func() bool { return canSignInAt(newest)() },
 		breaks: func() {
 			newest = second
 			second.Start()
@@ -95,7 +95,7 @@ func copiedProxy(s *scene) breakdown {
 }
 
 // fullSpool gives the proxy in us-east a small spool, and fills it while the aggregator is stopped.
-func fullSpool(s *scene) breakdown {
+func fullSpool(s *meshFixture) injectedFault {
 	s.mesh.Apply(s.mesh.Configuration() + "---\n{kind: Route, name: open, hosts: [" + nodetest.EchoHost +
 		"], path: /open, answer: {status: 200}, identity_providers: [dev], allow: [{anyone: true}]}")
 
@@ -106,8 +106,8 @@ func fullSpool(s *scene) breakdown {
 	far.AwaitReady()
 	user := far.SignIn("ana@example.com")
 
-	return breakdown{
-		served: getsIn(far),
+	return injectedFault{
+		served: canSignInAt(far),
 		breaks: func() {
 			s.home.Stop()
 			s.mesh.Eventually("users have filled the spool", func() bool {

@@ -17,21 +17,21 @@ func routeOutages() []outage {
 	return []outage{
 		{name: "the only proxy of a site leaves the mesh", route: "echo",
 			causes: []string{noSite + "has left the mesh"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				plant := s.addSite()
 				leaves := func() {
 					plant.Stop()
 					s.mesh.Eventually("the proxy has left the mesh", func() bool { return plant.Leave(s.t.Context()) == nil })
 				}
-				return breakdown{getsIn(s.home), leaves, func() {
+				return injectedFault{canSignInAt(s.home), leaves, func() {
 					s.mesh.AddNodeWith("spare", nodetest.NodeOptions{Region: "plant", DialOut: true})
 				}}
 			}},
 		{name: "the only proxy of a site restarts while a user tries", route: "echo", failures: 1,
 			causes: []string{noSite + "is down or unreachable"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				plant := s.addSite()
-				return breakdown{getsIn(s.home), plant.Stop, plant.Start}
+				return injectedFault{canSignInAt(s.home), plant.Stop, plant.Start}
 			}},
 		{name: "a site cannot connect to any proxy", route: "echo", failures: 1, setUp: unreachedBySite,
 			causes: []string{"dial_out node plant-1 cannot connect to ",
@@ -42,38 +42,38 @@ func routeOutages() []outage {
 			causes: []string{"upstream its path /quiet/ returns 503 Service Unavailable"}},
 		{name: "an application answers 503, and only doctor has asked it", route: "quiet",
 			causes: []string{"upstream its path /quiet/ returns 503 Service Unavailable"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				fault := outOfService(s)
-				return breakdown{fault.served, func() {
+				return injectedFault{fault.served, func() {
 					fault.breaks()
 					s.doctorSays(1, "its path /quiet/ returns 503")
 				}, fault.repairs}
 			}},
 		{name: "the URL of an application lacks its TLS", route: "quiet", failures: 1,
 			causes: []string{"upstream its port expects TLS"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				right := s.mesh.Serve(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).URL
 				leadsTo := func(upstream string) func() {
 					return func() { s.applyQuiet(upstream) }
 				}
 				repairs := leadsTo(fmt.Sprintf("url: %q, ca: %q", right, s.mesh.CertPEM()))
 				repairs()
-				return breakdown{opensQuiet(s.home), leadsTo("url: " + strings.Replace(right, "https", "http", 1)),
+				return injectedFault{opensQuiet(s.home), leadsTo("url: " + strings.Replace(right, "https", "http", 1)),
 					repairs}
 			}},
 		{name: "the secret of a header is not set", route: "echo",
 			causes: []string{"route secret token for header X-Token"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				needs := strings.Replace(s.mesh.Configuration(), "name: echo\n",
 					"name: echo\nsecret_headers: {X-Token: token}\n", 1)
-				return breakdown{getsIn(s.home), func() { s.mesh.Apply(needs) },
+				return injectedFault{canSignInAt(s.home), func() { s.mesh.Apply(needs) },
 					func() { s.setSecret("token", "value") }}
 			}},
 	}
 }
 
 // addSite puts the applications behind a proxy that dials out.
-func (s *scene) addSite() *nodetest.Region {
+func (s *meshFixture) addSite() *nodetest.Region {
 	plant := s.mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true})
 	s.mesh.Apply(strings.ReplaceAll(s.mesh.Configuration(), "upstreams: [{", "upstreams: [{region: plant, "))
 	return plant
@@ -81,7 +81,7 @@ func (s *scene) addSite() *nodetest.Region {
 
 // unreachedBySite cuts a site's connections for user traffic, leaving only those for the state and the
 // audit log.
-func unreachedBySite(s *scene) breakdown {
+func unreachedBySite(s *meshFixture) injectedFault {
 	far := s.mesh.AddNode("us-east", "proxy")
 	plant := s.addSite()
 
@@ -94,14 +94,14 @@ func unreachedBySite(s *scene) breakdown {
 		}
 	}
 
-	return breakdown{getsIn(far), cuts, func() {
+	return injectedFault{canSignInAt(far), cuts, func() {
 		for _, heal := range heals {
 			heal()
 		}
 	}}
 }
 
-func quietApplication(s *scene) breakdown {
+func quietApplication(s *meshFixture) injectedFault {
 	dir, err := os.MkdirTemp("", "app") // the path of t.TempDir is too long for a socket
 	if err != nil {
 		s.t.Fatal(err)
@@ -125,11 +125,11 @@ func quietApplication(s *scene) breakdown {
 
 	far := s.mesh.AddNodeWith("us-east", nodetest.NodeOptions{Probes: true})
 	s.applyQuiet("url: 'unix:" + socket + "', region: us-east")
-	return breakdown{opensQuiet(far), stops, starts}
+	return injectedFault{opensQuiet(far), stops, starts}
 }
 
 // applyQuiet sets the upstream of the public route quiet.
-func (s *scene) applyQuiet(upstream string) {
+func (s *meshFixture) applyQuiet(upstream string) {
 	s.mesh.Apply("{kind: Route, name: quiet, hosts: [" + nodetest.EchoHost + "], path: /quiet, upstreams: [{" +
 		upstream + "}], allow: [{anyone: true}]}")
 }
@@ -139,7 +139,7 @@ func opensQuiet(at *nodetest.Region) func() bool {
 }
 
 // outOfService simulates an ingress that responds with 503 because its application is gone.
-func outOfService(s *scene) breakdown {
+func outOfService(s *meshFixture) injectedFault {
 	var gone atomic.Bool
 	ingress := s.mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		if gone.Load() {
@@ -148,5 +148,5 @@ func outOfService(s *scene) breakdown {
 	}))
 
 	s.applyQuiet(fmt.Sprintf("url: %q, ca: %q", ingress.URL, s.mesh.CertPEM()))
-	return breakdown{opensQuiet(s.home), func() { gone.Store(true) }, func() { gone.Store(false) }}
+	return injectedFault{opensQuiet(s.home), func() { gone.Store(true) }, func() { gone.Store(false) }}
 }

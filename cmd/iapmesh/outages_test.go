@@ -34,11 +34,11 @@ type outage struct {
 	failures    int
 	byDoctor    bool     // a run of doctor must trigger the warning, before any user has tried
 	moreRegions []string // additional regions, each with a control node and proxy
-	setUp       func(s *scene) breakdown
+	setUp       func(s *meshFixture) injectedFault
 }
 
 // injectedFault is a fault that can be injected into a working mesh, and repaired again.
-type breakdown struct {
+type injectedFault struct {
 	served          func() bool // makes one attempt as a user, and reports whether it succeeded
 	breaks, repairs func()
 }
@@ -59,17 +59,17 @@ func outages() []outage {
 
 // meshFixture is a mesh with the routes echo and billing, and its administrator's CLI. Its first node is in
 // eu-west.
-type scene struct {
+type meshFixture struct {
 	*commandLine
 	home *nodetest.Region
 }
 
 // canSignInAt returns a check that a user can sign in with a new browser and open the route echo.
-func getsIn(at *nodetest.Region) func() bool {
+func canSignInAt(at *nodetest.Region) func() bool {
 	return func() bool { return at.Admits("ana@example.com", nodetest.EchoHost, "/whoami") }
 }
 
-func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
+func TestEveryOutageRaisesWarningUntilRepaired(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -77,11 +77,11 @@ func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
 		t.Run(row.name, func(t *testing.T) {
 			t.Parallel()
 			mesh := nodetest.StartWithDevices(t, append([]string{"eu-west"}, row.moreRegions...)...)
-			s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
+			s := &meshFixture{newCommandLine(t, mesh), mesh.In("eu-west")}
 			fault := row.setUp(s)
 			fails := func() bool { return !fault.served() }
 			mesh.Eventually("that a user is served at first", fault.served)
-			s.awaitStatus("no warning at first", 0, isGreen)
+			s.awaitStatus("no warning at first", 0, hasNoWarnings)
 
 			fault.breaks()
 			for range row.failures {
@@ -105,14 +105,14 @@ func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
 			}
 
 			fault.repairs()
-			s.awaitStatus("no warning after the repair", 20*time.Second, isGreen)
+			s.awaitStatus("no warning after the repair", 20*time.Second, hasNoWarnings)
 			s.doctorSays(0)
 			mesh.Eventually("that a user is served again", fault.served)
 		})
 	}
 }
 
-func isGreen(warnings []*iapmeshv1.Warning) bool { return len(warnings) == 0 }
+func hasNoWarnings(warnings []*iapmeshv1.Warning) bool { return len(warnings) == 0 }
 
 func (o outage) isNamedBy(warnings []*iapmeshv1.Warning) bool {
 	for _, cause := range o.causes {
@@ -140,7 +140,7 @@ func (o outage) isNamedBy(warnings []*iapmeshv1.Warning) bool {
 // awaitStatus runs status until its warnings satisfy wanted. While it waits, it advances the nodes' clocks
 // by at most hurry. All advances together must stay below one minute, the clock skew that is tolerated for
 // the identity provider.
-func (s *scene) awaitStatus(what string, hurry time.Duration, wanted func([]*iapmeshv1.Warning) bool) {
+func (s *meshFixture) awaitStatus(what string, hurry time.Duration, wanted func([]*iapmeshv1.Warning) bool) {
 	s.t.Helper()
 	const step = 2 * time.Second
 	var status iapmeshv1.Status

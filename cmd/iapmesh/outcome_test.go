@@ -195,7 +195,7 @@ func (s *scriptedLeader) files() (names []string) {
 	return names
 }
 
-func TestNewKeyIsOnlyDiscardedAfterAKnownFailure(t *testing.T) {
+func TestNewKeyIsDiscardedOnlyAfterKnownFailure(t *testing.T) {
 	t.Parallel()
 	unavailable := fault.New(fault.Unavailable, "not now")
 
@@ -293,7 +293,7 @@ func TestClientReportsUnknownOutcome(t *testing.T) {
 	}
 }
 
-func TestEveryChangeHasACommandThatShowsIt(t *testing.T) {
+func TestEveryMutatingRPCHasCommandThatShowsResult(t *testing.T) {
 	t.Parallel()
 	fallback := cli.CommandThatShows(profile.Change{Method: "/iapmesh.v1.Unknown/Method"})
 

@@ -54,9 +54,9 @@ func twoPages(paging bool) grpc.StreamHandler {
 	}
 }
 
-func TestListsArePagedOrCalledIncomplete(t *testing.T) {
+func TestListsArePagedOrReportedIncomplete(t *testing.T) {
 	t.Parallel()
-	current, older := hostileMesh(t, twoPages(true)), hostileMesh(t, twoPages(false))
+	current, older := startFakeMesh(t, twoPages(true)), startFakeMesh(t, twoPages(false))
 
 	for _, tc := range []struct {
 		profile, command, want string

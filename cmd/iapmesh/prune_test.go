@@ -23,7 +23,7 @@ const (
 		"resource == Route::\"kept\");'\n"
 )
 
-func TestApplyDiffAndDeleteSayWhatOpensARoute(t *testing.T) {
+func TestApplyDiffAndDeleteWarnWhenRouteIsExposed(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -34,36 +34,36 @@ func TestApplyDiffAndDeleteSayWhatOpensARoute(t *testing.T) {
 	mesh.In("eu-west").AwaitReport()
 
 	line := newCommandLine(t, mesh)
-	line.says(0, "", keptRoute+oldPermit+oldForbid, "apply", "-f", "-")
+	line.expectOutput(0, "", keptRoute+oldPermit+oldForbid, "apply", "-f", "-")
 	for _, command := range [][]string{{"diff", "--requests", "0"}, {"apply"}} {
-		line.says(0, "warning: Policy/old-rule is not in the files", keptRoute, append(command, "-f", "-")...)
+		line.expectOutput(0, "warning: Policy/old-rule is not in the files", keptRoute, append(command, "-f", "-")...)
 	}
 
-	line.says(0, "warning: Route/kept becomes public", "", "delete", "policy", "guard")
-	line.says(0, "", keptRoute, "apply", "-f", "-", "--delete", "policy/old-rule")
-	line.says(0, "warning: Route/kept becomes public", keptRoute+"allow: [{anyone: true}]", "apply", "-f", "-")
-	line.says(0, "", keptRoute+"allow: [{anyone: true}]", "apply", "-f", "-")
+	line.expectOutput(0, "warning: Route/kept becomes public", "", "delete", "policy", "guard")
+	line.expectOutput(0, "", keptRoute, "apply", "-f", "-", "--delete", "policy/old-rule")
+	line.expectOutput(0, "warning: Route/kept becomes public", keptRoute+"allow: [{anyone: true}]", "apply", "-f", "-")
+	line.expectOutput(0, "", keptRoute+"allow: [{anyone: true}]", "apply", "-f", "-")
 
-	line.says(0, "", "{kind: Service, name: bot}", "apply", "-f", "-")
-	line.says(0, "nightly", "", "issue", "key", "--name", "nightly", "--service", "bot", "--routes", "kept",
+	line.expectOutput(0, "", "{kind: Service, name: bot}", "apply", "-f", "-")
+	line.expectOutput(0, "nightly", "", "issue", "key", "--name", "nightly", "--service", "bot", "--routes", "kept",
 		"--key-out", filepath.Join(t.TempDir(), "key"))
-	line.says(0, "This affects key nightly", "", "delete", "route", "kept")
+	line.expectOutput(0, "This affects key nightly", "", "delete", "route", "kept")
 
 	const ssh = "kind: Route\nname: shell\nhosts: [shell.localhost]\nssh: {accounts: [root]}\nallow: [{anyone: true}]\n" +
 		"upstreams: [{url: 'ssh://127.0.0.1:9', region: eu-west, host_key: " +
 		"'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHW7pQ0m2Yc1r8kK3dVf6sLx9TgB4nZe5uJaXo0iNhRw'}]"
-	line.says(0, "shell#0 allows anyone to log in", ssh, "apply", "-f", "-")
+	line.expectOutput(0, "shell#0 allows anyone to log in", ssh, "apply", "-f", "-")
 	line.eventually([]string{"shell#0 allows anyone to log in"}, "status")
 }
 
-func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
+func TestPruneListsDeletionsAndRequiresConfirmation(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.Start(t, "eu-west")
 	line := newCommandLine(t, mesh)
 	files := mesh.Configuration() + "\n" + keptRoute + oldPermit
-	line.says(0, "create", files+oldForbid, "apply", "-f", "-")
+	line.expectOutput(0, "create", files+oldForbid, "apply", "-f", "-")
 
 	err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, &iapmeshv1.ApplyRequest{Resources: []*iapmeshv1.Resource{
@@ -85,39 +85,39 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 
 	prune := []string{"apply", "-f", "-", "--prune"}
 	confirmed := []string{"apply", "-f", "-", "--prune", "--yes"}
-	line.says(0, "-name: guard", files, "diff", "-f", "-", "--prune", "--requests", "0")
+	line.expectOutput(0, "-name: guard", files, "diff", "-f", "-", "--prune", "--requests", "0")
 	for _, want := range []string{"--prune deletes 1 resource:\n  Policy/guard", "Route/kept becomes public",
 		"Policy/guard has a forbid", "anyone, without a sign-in", "rerun the command with --yes"} {
-		line.says(1, want, files, prune...)
+		line.expectOutput(1, want, files, prune...)
 	}
 
-	line.says(2, "can only be used with --prune", files, "apply", "-f", "-", "--yes")
-	line.says(1, "standard input", "# nothing\n", confirmed...)
-	line.says(1, "the files have no Settings", keptRoute, confirmed...)
+	line.expectOutput(2, "can only be used with --prune", files, "apply", "-f", "-", "--yes")
+	line.expectOutput(1, "standard input", "# nothing\n", confirmed...)
+	line.expectOutput(1, "the files have no Settings", keptRoute, confirmed...)
 	settings, _ := line.run("get", "settings", "-o", "yaml")
-	line.says(1, "the files have no Route", settings, confirmed...)
-	line.says(1, "guard.yaml.txt was skipped", "", "apply", "-f", folder, "--prune", "--yes")
-	line.says(0, "unchanged", "", "apply", "-f", folder, "-f", filepath.Join(folder, "guard.yaml.txt"), "--prune")
-	line.says(0, "guard", "", "get", "policy", "guard")
+	line.expectOutput(1, "the files have no Route", settings, confirmed...)
+	line.expectOutput(1, "guard.yaml.txt was skipped", "", "apply", "-f", folder, "--prune", "--yes")
+	line.expectOutput(0, "unchanged", "", "apply", "-f", folder, "-f", filepath.Join(folder, "guard.yaml.txt"), "--prune")
+	line.expectOutput(0, "guard", "", "get", "policy", "guard")
 
-	line.says(0, "delete  Policy/guard", files, confirmed...)
-	line.says(1, "guard", "", "get", "policy", "guard")
-	line.says(0, "Zone/theirs because", files, prune...) // nothing to confirm
+	line.expectOutput(0, "delete  Policy/guard", files, confirmed...)
+	line.expectOutput(1, "guard", "", "get", "policy", "guard")
+	line.expectOutput(0, "Zone/theirs because", files, prune...) // nothing to confirm
 
 	var many strings.Builder
 	for i := range 10 { // from 10 routes on, a script may not prune more routes than its files contain
 		many.WriteString(strings.ReplaceAll(keptRoute, "kept", "r"+strconv.Itoa(i)))
 	}
 	mesh.Apply(many.String())
-	line.says(1, "10 routes, more than the files contain", files, confirmed...)
+	line.expectOutput(1, "10 routes, more than the files contain", files, confirmed...)
 
 	applied := []string{"apply", "-f", "-", "--prune-applied", "--yes"}
-	line.says(1, "10 routes, more than the files contain", files, applied...)
-	line.says(1, "the files have no Settings", keptRoute, applied...)
-	line.says(0, "keeps Zone/adopted, Zone/theirs because they are managed by Terraform",
+	line.expectOutput(1, "10 routes, more than the files contain", files, applied...)
+	line.expectOutput(1, "the files have no Settings", keptRoute, applied...)
+	line.expectOutput(0, "keeps Zone/adopted, Zone/theirs because they are managed by Terraform",
 		files+many.String(), applied...)
-	line.says(2, "no such Service", files, "diff", "-f", "-", "--prune-applied", "--applied-by", "service/typo")
-	line.says(2, "cannot be combined", files, append(applied, "--prune")...)
+	line.expectOutput(2, "no such Service", files, "diff", "-f", "-", "--prune-applied", "--applied-by", "service/typo")
+	line.expectOutput(2, "cannot be combined", files, append(applied, "--prune")...)
 }
 
 func TestPruneRespectsHandoverToTerraform(t *testing.T) {
@@ -128,7 +128,7 @@ func TestPruneRespectsHandoverToTerraform(t *testing.T) {
 	line := newCommandLine(t, mesh)
 	rest := mesh.Configuration() + "\n" + strings.ReplaceAll(keptRoute, "kept", "other")
 	apply := []string{"apply", "-f", "-"}
-	line.says(0, "create", rest+keptRoute+oldForbid, apply...)
+	line.expectOutput(0, "create", rest+keptRoute+oldForbid, apply...)
 
 	// Terraform claims an import by applying the stored version with an owner.
 	err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
@@ -144,18 +144,18 @@ func TestPruneRespectsHandoverToTerraform(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	line.says(0, "warning: Route/kept: managed by Terraform", keptRoute, apply...)
-	line.says(0, "", keptRoute, apply...)
-	line.says(0, "warning: Route/kept: managed by Terraform", keptRoute+"title: Edited\n", apply...)
+	line.expectOutput(0, "warning: Route/kept: managed by Terraform", keptRoute, apply...)
+	line.expectOutput(0, "", keptRoute, apply...)
+	line.expectOutput(0, "warning: Route/kept: managed by Terraform", keptRoute+"title: Edited\n", apply...)
 
 	keepsBoth := func() {
 		t.Helper()
 		for _, flag := range []string{"--prune", "--prune-applied"} {
 			for _, want := range []string{"Route/kept because it is now managed", "keeps Policy/guard"} {
-				line.says(0, want, rest, append(apply, flag, "--yes")...)
+				line.expectOutput(0, want, rest, append(apply, flag, "--yes")...)
 			}
 		}
-		line.says(0, "guard", "", "get", "policy", "guard")
+		line.expectOutput(0, "guard", "", "get", "policy", "guard")
 	}
 	keepsBoth()
 
@@ -167,6 +167,6 @@ func TestPruneRespectsHandoverToTerraform(t *testing.T) {
 	t.Log("under a new name, the route belongs to the files again")
 	renamed := strings.Replace(keptRoute, "name: kept", "name: mine", 1) +
 		strings.Replace(oldForbid, "kept", "mine", 1)
-	line.says(0, "Route/mine", rest+renamed, append(apply, "--delete", "route/kept")...)
-	line.says(0, "deletes 2 resources", rest, append(apply, "--prune-applied", "--yes")...)
+	line.expectOutput(0, "Route/mine", rest+renamed, append(apply, "--delete", "route/kept")...)
+	line.expectOutput(0, "deletes 2 resources", rest, append(apply, "--prune-applied", "--yes")...)
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // run redacts keys from all output, so that individual commands do not have to.
-func TestRunHidesKeys(t *testing.T) {
+func TestRunRedactsKeysInOutput(t *testing.T) {
 	t.Parallel()
 	config := filepath.Join(t.TempDir(), "node.yaml")
 	if err := os.WriteFile(config, []byte("join: {key: iapk_kzdvvj2umnduyauf_003xQ7xWKNOY14pFaYCAx5XG}\n"),

@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestTheAdvisedSecretSetRuns(t *testing.T) {
+func TestAdvisedSetSecretCommandIsValid(t *testing.T) {
 	t.Parallel()
 	for _, where := range [][2]string{{}, {"eu-west"}, {"plant", "plant-*,tag:env=prod"}} {
 		advice := phrase.SetSecret("token" + keyring.RegionFlags(where[0], where[1]))
@@ -40,12 +40,12 @@ func TestTheAdvisedSecretSetRuns(t *testing.T) {
 	}
 }
 
-func TestDoctorAdvisesToReplaceTheSecretThatTheProxyUses(t *testing.T) {
+func TestDoctorAdvisesReplacingSecretThatProxyUses(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.Start(t, "eu-west")
-	s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
+	s := &meshFixture{newCommandLine(t, mesh), mesh.In("eu-west")}
 	refusedToken(s).breaks()
 
 	advises := func(command string) {
@@ -60,7 +60,7 @@ func TestDoctorAdvisesToReplaceTheSecretThatTheProxyUses(t *testing.T) {
 	advises("iapmesh set secret token --region eu-west --file FILE")
 }
 
-func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {
+func TestAdviceToSetSecretAlwaysIncludesFileFlag(t *testing.T) {
 	t.Parallel()
 	const root = "../.."
 	code := regexp.MustCompile(`(?m)^\s*[^/\s].*iapmesh set secret.*$`) // matches only lines that are not comments

@@ -71,7 +71,7 @@ func runPrinted(line *commandLine, output, pattern string) string {
 }
 
 // The proxy reaches no node's mesh port, but its neighbor sees it in gossip.
-func TestDeletedProxyIsNamedWhileGossipSeesIt(t *testing.T) {
+func TestStatusWarnsOfDeletedProxyWhileGossipSeesIt(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

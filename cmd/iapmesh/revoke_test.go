@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAUserIsRevokedByEmailAddress(t *testing.T) {
+func TestRevokeUserByEmail(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -30,7 +30,7 @@ func TestAUserIsRevokedByEmailAddress(t *testing.T) {
 		"ana@example.com")
 }
 
-func TestAnAdministratorWhoUsesOnlyTheConsoleIsRevokedByEmailAddress(t *testing.T) {
+func TestRevokeConsoleOnlyAdminByEmail(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -48,7 +48,7 @@ func TestAnAdministratorWhoUsesOnlyTheConsoleIsRevokedByEmailAddress(t *testing.
 	}
 }
 
-func TestALostLaptopStaysOut(t *testing.T) {
+func TestRevokedSessionsStayEndedAfterRevocationIsDeleted(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -62,7 +62,7 @@ func TestALostLaptopStaysOut(t *testing.T) {
 			return err == nil && page.Request.URL.String() == console && page.StatusCode == http.StatusOK
 		})
 	}
-	staysOut := func() {
+	checkLockedOut := func() {
 		t.Helper()
 		eu.EventuallyRefuses(session)
 		if page, err := laptop.Get(t.Context(), console); err != nil || page.Request.URL.String() == console {
@@ -72,18 +72,18 @@ func TestALostLaptopStaysOut(t *testing.T) {
 
 	signIn()
 	line.eventually([]string{"must reauthenticate"}, "revoke", "user", ana, "--wait")
-	staysOut()
+	checkLockedOut()
 
 	signIn()
 	line.eventually([]string{"blocked user"}, "revoke", "user", ana, "--block", "--wait")
 	line.eventually([]string{"stays blocked"}, "revoke", "user", ana, "--wait")
 	line.eventually([]string{"from before stay ended"}, "delete", "revocation", ana, "--wait")
-	staysOut()
+	checkLockedOut()
 
 	eu.EventuallyServes(eu.SignIn(ana))
 }
 
-func TestAUserIsRevokedByEmailAddressWithoutALeader(t *testing.T) {
+func TestRevokeUserByEmailWithoutLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -146,7 +146,7 @@ func TestKeyNameIsRevokedWithoutLeader(t *testing.T) {
 	}
 }
 
-func TestRevokeSessionCompletesAShortIDAndWarnsAboutAnUnknownOne(t *testing.T) {
+func TestRevokeSessionCompletesShortIDAndWarnsAboutUnknownID(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -164,9 +164,9 @@ func TestRevokeSessionCompletesAShortIDAndWarnsAboutAnUnknownOne(t *testing.T) {
 		return err
 	}))
 
-	line.says(0, "does not list this ID", "", "revoke", "session", id[:4], "--wait")
+	line.expectOutput(0, "does not list this ID", "", "revoke", "session", id[:4], "--wait")
 	eu.Serves(ana, http.StatusOK)
 
-	line.says(0, "revoked session "+id, "", "revoke", "session", strings.ToLower(id[:8]), "--wait")
+	line.expectOutput(0, "revoked session "+id, "", "revoke", "session", strings.ToLower(id[:8]), "--wait")
 	eu.EventuallyRefuses(ana)
 }

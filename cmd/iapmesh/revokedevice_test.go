@@ -24,17 +24,17 @@ import (
 
 // deviceAuthorityFixture is a mesh's DeviceAuthority named "laptops", with the web server of its CA. The
 // route billing requires one of its devices.
-type laptops struct {
+type deviceAuthorityFixture struct {
 	*commandLine
-	ca     *mdm.CA
-	server *httptest.Server
-	list   atomic.Pointer[[]byte]
-	number int64
+	ca        *mdm.CA
+	server    *httptest.Server
+	list      atomic.Pointer[[]byte]
+	crlNumber int64
 }
 
-func addLaptops(line *commandLine) *laptops {
+func addLaptops(line *commandLine) *deviceAuthorityFixture {
 	line.t.Helper()
-	l := &laptops{commandLine: line}
+	l := &deviceAuthorityFixture{commandLine: line}
 	ca, err := mdm.New("Laptops")
 	l.must(err)
 	l.ca = ca
@@ -48,7 +48,7 @@ func addLaptops(line *commandLine) *laptops {
 	return l
 }
 
-func (l *laptops) must(err error) {
+func (l *deviceAuthorityFixture) must(err error) {
 	l.t.Helper()
 	if err != nil {
 		l.t.Fatal(err)
@@ -56,47 +56,47 @@ func (l *laptops) must(err error) {
 }
 
 // publish signs the next revocation list, which expires after life.
-func (l *laptops) publish(life time.Duration, serials ...*big.Int) {
+func (l *deviceAuthorityFixture) publish(life time.Duration, serials ...*big.Int) {
 	l.t.Helper()
-	l.number++
+	l.crlNumber++
 	now := l.mesh.Now()
-	list, err := l.ca.CRL(l.number, now, now.Add(life), serials...)
+	list, err := l.ca.CRL(l.crlNumber, now, now.Add(life), serials...)
 	l.must(err)
 	l.list.Store(&list)
 }
 
 // apply applies the configuration with a new CRL URL for each list, so that the leader fetches the list at
 // once.
-func (l *laptops) apply() {
+func (l *deviceAuthorityFixture) apply() {
 	l.t.Helper()
 	yaml := strings.Replace(l.mesh.In("eu-west").DeviceSettings(), "[dev/finance]",
 		"[dev/finance], devices: [laptops]", 1)
 	l.mesh.Apply(yaml + fmt.Sprintf("---\n{kind: DeviceAuthority, name: laptops, ca: %q, crl_url: '%s/%d.crl'}\n",
-		l.ca.PEM(), l.server.URL, l.number))
+		l.ca.PEM(), l.server.URL, l.crlNumber))
 }
 
 // view returns the leader's current state.
-func (l *laptops) view() *state.View {
+func (l *deviceAuthorityFixture) view() *state.View {
 	l.t.Helper()
 	snapshot := l.mesh.Open(l.mesh.Save(rand.Text()))
 	v, _ := state.Build(snapshot.Entries, snapshot.Revision)
 	return v
 }
 
-func (l *laptops) device(v *state.View, id, serial string, life time.Duration) *identity.Device {
+func (l *deviceAuthorityFixture) device(v *state.View, id, serial string, life time.Duration) *identity.Device {
 	return &identity.Device{Authority: "laptops", ID: id, CA: v.Config.DeviceCAs[0].Fingerprint, Serial: serial,
 		Until: l.mesh.Now().Add(life)}
 }
 
 // mint creates a session for ana on a device, as a node does after it has checked the device's certificate.
-func (l *laptops) mint(at *nodetest.Region, id, serial string, life time.Duration) (*nodetest.Session, error) {
+func (l *deviceAuthorityFixture) mint(at *nodetest.Region, id, serial string, life time.Duration) (*nodetest.Session, error) {
 	l.t.Helper()
 	token, err := l.token(at, id, serial, life)
 	return l.mesh.Program("ana on "+id, token), err
 }
 
 // token returns the token of a session as mint creates it. If id is empty, the session has no device.
-func (l *laptops) token(at *nodetest.Region, id, serial string, life time.Duration) (string, error) {
+func (l *deviceAuthorityFixture) token(at *nodetest.Region, id, serial string, life time.Duration) (string, error) {
 	l.t.Helper()
 	node, err := nodeidentity.Read(l.t.Context(), seal.Directory{Path: at.DataDir()})
 	l.must(err)
@@ -120,7 +120,7 @@ type connection struct {
 	ended <-chan struct{}
 }
 
-func (l *laptops) connect(at *nodetest.Region, id, serial string, life time.Duration) connection {
+func (l *deviceAuthorityFixture) connect(at *nodetest.Region, id, serial string, life time.Duration) connection {
 	l.t.Helper()
 	s, err := l.mint(at, id, serial, life)
 	l.must(err)
@@ -128,7 +128,7 @@ func (l *laptops) connect(at *nodetest.Region, id, serial string, life time.Dura
 }
 
 // wantEnded waits until one session and its stream have ended, and checks that the others are still alive.
-func (l *laptops) wantEnded(c connection, others ...connection) {
+func (l *deviceAuthorityFixture) wantEnded(c connection, others ...connection) {
 	l.t.Helper()
 	select {
 	case <-c.ended:
@@ -147,14 +147,14 @@ func (l *laptops) wantEnded(c connection, others ...connection) {
 	}
 }
 
-func (l *laptops) wantNoNewSession(at *nodetest.Region, id, serial string) {
+func (l *deviceAuthorityFixture) wantNoNewSession(at *nodetest.Region, id, serial string) {
 	l.t.Helper()
 	if _, err := l.mint(at, id, serial, time.Hour); !errors.Is(err, session.ErrRevoked) {
 		l.t.Fatalf("new session on device %s: got error %v, want ErrRevoked", id, err)
 	}
 }
 
-func TestRevokeDevice(t *testing.T) {
+func TestRevokeDeviceEndsOnlyItsSessions(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -164,28 +164,28 @@ func TestRevokeDevice(t *testing.T) {
 	lost, other, none := l.connect(px, "C02XK1", "1a", time.Hour), l.connect(px, "C02XK2", "2b", time.Hour),
 		l.connect(px, "", "", 0)
 
-	l.says(2, "expected AUTHORITY/ID", "", "revoke", "device", "C02XK1")
-	l.says(1, `did you mean "laptops"`, "", "revoke", "device", "laptop/C02XK1")
-	l.says(0, "revoked device laptops/c02xk1", "", "revoke", "device", "laptops/C02XK1", "--wait")
+	l.expectOutput(2, "expected AUTHORITY/ID", "", "revoke", "device", "C02XK1")
+	l.expectOutput(1, `did you mean "laptops"`, "", "revoke", "device", "laptop/C02XK1")
+	l.expectOutput(0, "revoked device laptops/c02xk1", "", "revoke", "device", "laptops/C02XK1", "--wait")
 	px.Serves(lost.Session, http.StatusUnauthorized)
 	l.wantEnded(lost, other, none)
 
 	again := l.connect(px, "C02XK1", "1a", time.Hour)
-	l.says(0, `"resolved"`, "", "revoke", "device", "laptops/C02XK1", "--block", "--wait", "-o", "json")
+	l.expectOutput(0, `"resolved"`, "", "revoke", "device", "laptops/C02XK1", "--block", "--wait", "-o", "json")
 	l.wantEnded(again, other, none)
 	l.wantNoNewSession(px, "C02XK1", "3c")
 	l.eventually([]string{"device", "laptops/c02xk1", "blocked"}, "get", "revocations")
 	l.eventually([]string{"action=change.in_force", "of=revoke.device"}, "audit", "query", "--kind", "revocation")
 
-	l.says(0, "deleted the revocation of device", "", "delete", "revocation", "laptops/C02XK1", "--wait")
+	l.expectOutput(0, "deleted the revocation of device", "", "delete", "revocation", "laptops/C02XK1", "--wait")
 	l.wantEnded(again, l.connect(px, "C02XK1", "1a", time.Hour))
 
 	// The leader has no sign-in record for these sessions.
-	l.says(0, "warning: no current session uses this device", "", "revoke", "device", "laptops/x", "--block")
+	l.expectOutput(0, "warning: no current session uses this device", "", "revoke", "device", "laptops/x", "--block")
 	mesh.Block("laptops/x")
-	l.says(2, "specify user:laptops/x or device:laptops/x", "", "delete", "revocation", "laptops/x")
-	l.says(0, "deleted the revocation of device", "", "delete", "revocation", "device:laptops/x")
-	l.says(0, "deleted the revocation of user", "", "delete", "revocation", "user:laptops/x")
+	l.expectOutput(2, "specify user:laptops/x or device:laptops/x", "", "delete", "revocation", "laptops/x")
+	l.expectOutput(0, "deleted the revocation of device", "", "delete", "revocation", "device:laptops/x")
+	l.expectOutput(0, "deleted the revocation of user", "", "delete", "revocation", "user:laptops/x")
 }
 
 func TestRevokeDeviceByPrintedSerial(t *testing.T) {
@@ -197,31 +197,31 @@ func TestRevokeDeviceByPrintedSerial(t *testing.T) {
 	l := addLaptops(newCommandLine(t, mesh))
 
 	// A common name that looks like a number is taken literally.
-	l.says(0, "blocked device laptops/0a:1b", "", "revoke", "device", "laptops/0A:1B", "--block", "--wait")
+	l.expectOutput(0, "blocked device laptops/0a:1b", "", "revoke", "device", "laptops/0A:1B", "--block", "--wait")
 	l.wantNoNewSession(px, "0A:1B", "77")
 	px.Serves(l.connect(px, "a1b", "78", time.Hour).Session, http.StatusOK)
-	l.says(1, "no revocation", "", "delete", "revocation", "laptops/a1b")
+	l.expectOutput(1, "no revocation", "", "delete", "revocation", "laptops/a1b")
 
 	// Release 0.4 also stored a serial number exactly as it was typed.
 	mesh.Apply(fmt.Sprintf("{kind: DeviceAuthority, name: laptops, id: serial, ca: %q}", l.ca.PEM()))
 	l.wantNoNewSession(px, "a1b", "a1b")
 
 	for _, printed := range []string{"serial=0A1B", "\u200e0a 1b", "Serial Number:\n 0a:1b", "2587 (0xa1b)"} {
-		l.says(0, "blocked device laptops/a1b", "", "revoke", "device", "laptops/"+printed, "--block", "--wait")
+		l.expectOutput(0, "blocked device laptops/a1b", "", "revoke", "device", "laptops/"+printed, "--block", "--wait")
 		l.wantNoNewSession(px, "a1b", "a1b")
-		l.says(0, "deleted the revocation of device", "", "delete", "revocation", "laptops/0a-1b", "--wait")
+		l.expectOutput(0, "deleted the revocation of device", "", "delete", "revocation", "laptops/0a-1b", "--wait")
 		px.Serves(l.connect(px, "a1b", "a1b", time.Hour).Session, http.StatusOK)
 	}
-	l.says(0, "not a hexadecimal serial number", "", "revoke", "device", "laptops/C02XK1")
+	l.expectOutput(0, "not a hexadecimal serial number", "", "revoke", "device", "laptops/C02XK1")
 
 	lost, other := l.connect(px, "c2d", "c2d", time.Hour), l.connect(px, "c2e", "c2e", time.Hour)
 	mesh.Cut("eu-west")
-	l.says(4, "the signed revocation was sent", "", "revoke", "device", "laptops/0c:2d", "--block",
+	l.expectOutput(4, "the signed revocation was sent", "", "revoke", "device", "laptops/0c:2d", "--block",
 		"--address", px.API())
 	l.wantEnded(lost, other)
 }
 
-func TestRevokeDeviceWithoutALeader(t *testing.T) {
+func TestRevokeDeviceWithoutLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -231,7 +231,7 @@ func TestRevokeDeviceWithoutALeader(t *testing.T) {
 	lost, other := l.connect(px, "C02XK1", "1a", time.Hour), l.connect(px, "C02XK2", "2b", time.Hour)
 
 	mesh.Cut("eu-west")
-	l.says(4, "device laptops/c02xk1: the signed revocation was sent", "", "revoke", "device", "laptops/C02XK1",
+	l.expectOutput(4, "device laptops/c02xk1: the signed revocation was sent", "", "revoke", "device", "laptops/C02XK1",
 		"--block", "--address", px.API())
 	l.wantEnded(lost, other)
 
@@ -242,7 +242,7 @@ func TestRevokeDeviceWithoutALeader(t *testing.T) {
 	})
 }
 
-func TestCertificateOfADeviceIsRevokedOrExpires(t *testing.T) {
+func TestSessionEndsWhenDeviceCertificateIsRevokedOrExpires(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -265,9 +265,9 @@ func deviceOutages() []outage {
 	return []outage{
 		{name: "the revocation list of devices is out of date", route: "billing",
 			causes: []string{"device_crl new device checks for laptops fail"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				l := addLaptops(s.commandLine)
-				return breakdown{
+				return injectedFault{
 					served: func() bool {
 						v := l.view()
 						return v.AdmitsDevice(l.device(v, "C1", "1a", time.Hour), s.mesh.Now()) == nil

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestAnUpstreamIsHealthyOnlyWhileItAnswers(t *testing.T) {
+func TestUpstreamIsHealthyOnlyWhileItResponds(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -24,7 +24,7 @@ func TestAnUpstreamIsHealthyOnlyWhileItAnswers(t *testing.T) {
 		"upstreams: [{url: " + app.URL + "}]\nallow: [{authenticated: true}]\n")
 
 	cli, eu := newCommandLine(t, mesh), mesh.In("eu-west")
-	is := func(health, metric string) {
+	checkHealth := func(health, metric string) {
 		t.Helper()
 		cli.eventually([]string{app.URL + "  " + health}, "get", "routes")
 		series := `iapmesh_upstream_answering{route="echo",upstream="` + app.URL + `"} ` + metric
@@ -33,11 +33,11 @@ func TestAnUpstreamIsHealthyOnlyWhileItAnswers(t *testing.T) {
 		}
 	}
 
-	is("unknown", "0")
+	checkHealth("unknown", "0")
 	ana.Poll(eu, nodetest.EchoHost, "/")
-	is("1 healthy", "1")
+	checkHealth("1 healthy", "1")
 
 	app.Close()
 	ana.Poll(eu, nodetest.EchoHost, "/")
-	is("unknown", "0") // it would be reported as failing only after ten seconds
+	checkHealth("unknown", "0") // it would be reported as failing only after ten seconds
 }

@@ -38,13 +38,13 @@ const hostile = "x\x1b[2J\u009b2J\x1b[32m\r\nerror: forged\u202e"
 
 // Every command that calls the mesh is run as in its example, against a fake mesh that puts hostile text in
 // every text field of its responses.
-func TestNoAnswerSteersTheTerminal(t *testing.T) {
+func TestServerResponsesCannotInjectTerminalEscapes(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	profileFile := hostileMesh(t, answerHostile)
-	refusing := hostileMesh(t, func(any, grpc.ServerStream) error { return status.Error(codes.InvalidArgument, hostile) })
-	asksNobody := regexp.MustCompile(`^iapmesh (check|connect|dev|init|leave|login|manual|recover|run|rotate seal|migrate)\b|` +
+	profileFile := startFakeMesh(t, answerHostile)
+	refusing := startFakeMesh(t, func(any, grpc.ServerStream) error { return status.Error(codes.InvalidArgument, hostile) })
+	skippedCommands := regexp.MustCompile(`^iapmesh (check|connect|dev|init|leave|login|manual|recover|run|rotate seal|migrate)\b|` +
 		`-out |-f |--file |(generate|issue) key|renew admin|restore snapshot`)
 
 	var lines []string
@@ -61,7 +61,7 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 			visit(sub)
 		}
 		line, _, _ := strings.Cut(strings.TrimSpace(cmd.Example), "\n")
-		if !cli.IsGroup(cmd) && !cmd.Parent().Hidden && !asksNobody.MatchString(line) {
+		if !cli.IsGroup(cmd) && !cmd.Parent().Hidden && !skippedCommands.MatchString(line) {
 			lines = append(lines, line)
 		}
 	}
@@ -103,7 +103,7 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 
 // startFakeMesh starts a fake control node that handles every RPC with answer, and returns the path of an
 // administrator's profile for it.
-func hostileMesh(t *testing.T, answer grpc.StreamHandler) string {
+func startFakeMesh(t *testing.T, answer grpc.StreamHandler) string {
 	t.Helper()
 	const domain = "mesh.test"
 	must := func(err error) {

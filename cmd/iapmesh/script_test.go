@@ -33,14 +33,14 @@ import (
 
 func TestMain(m *testing.M) {
 	tier.SetMeshDefaults()
-	testscript.Main(m, map[string]func(){"iapmesh": patient, "xdg-open": confirmLogin,
+	testscript.Main(m, map[string]func(){"iapmesh": patientMain, "xdg-open": confirmLogin,
 		"pgclient": pgClient})
 }
 
 // patientMain runs main with a much longer --timeout than the default, because any process may pause for
 // seconds on a busy machine. A --timeout on the command line comes later and takes precedence. A node
 // without a node.yaml gets one with small audit segments, or it would allocate 128 MiB at its first start.
-func patient() {
+func patientMain() {
 	os.Args = slices.Insert(os.Args, 1, "--timeout="+patience.String())
 	if len(os.Args) > 2 && os.Args[2] == "run" && !slices.Contains(os.Args, "--config") {
 		os.Args = append(os.Args, "--config", filepath.Join(os.Getenv("HOME"), smallFiles))
@@ -120,7 +120,7 @@ func first(ts *testscript.TestScript, _ bool, args []string) {
 }
 
 // assignedAddresses holds the addresses that have been handed out to scripts.
-var given sync.Map
+var assignedAddresses sync.Map
 
 // addresses is the command "addresses NAME…": it sets each variable to a free loopback address. The ports
 // are below Linux's ephemeral range, where an outgoing connection could take one before the node listens.
@@ -129,7 +129,7 @@ func addresses(ts *testscript.TestScript, _ bool, names []string) {
 	for _, name := range names {
 		for {
 			address := net.JoinHostPort("127.0.0.1", strconv.Itoa(18_000+mathrand.IntN(8_000)))
-			if _, twice := given.LoadOrStore(address, true); twice {
+			if _, twice := assignedAddresses.LoadOrStore(address, true); twice {
 				continue
 			}
 			l, err := net.Listen("tcp", address)
@@ -184,7 +184,7 @@ func eventually(ts *testscript.TestScript, neg bool, args []string) {
 func eventuallyExits(status int) func(*testscript.TestScript, bool, []string) {
 	return func(ts *testscript.TestScript, neg bool, args []string) {
 		repeat(ts, neg, args, func(pattern *regexp.Regexp, err error) bool {
-			return ended(err, status) &&
+			return exitedWith(err, status) &&
 				(pattern.MatchString(ts.ReadFile("stderr")) || pattern.MatchString(ts.ReadFile("stdout")))
 		})
 	}
@@ -225,7 +225,7 @@ func exits(status int) func(*testscript.TestScript, bool, []string) {
 		if neg || len(args) < 2 {
 			ts.Fatalf("usage: status%d PATTERN COMMAND…", status)
 		}
-		if err := ts.Exec(args[1], args[2:]...); !ended(err, status) {
+		if err := ts.Exec(args[1], args[2:]...); !exitedWith(err, status) {
 			ts.Fatalf("command %v ended with %v, want exit status %d", args[1:], err, status)
 		}
 		if stderr := ts.ReadFile("stderr"); !regexp.MustCompile(args[0]).MatchString(stderr) {
@@ -235,7 +235,7 @@ func exits(status int) func(*testscript.TestScript, bool, []string) {
 }
 
 // exitedWith reports whether a command exited with the given status.
-func ended(err error, status int) bool {
+func exitedWith(err error, status int) bool {
 	var exit *exec.ExitError
 	return errors.As(err, &exit) && exit.ExitCode() == status
 }
@@ -253,7 +253,7 @@ func halt(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Defer(func() { _ = syscall.Kill(pid, syscall.SIGCONT) }) // the process may already have exited
 }
 
-func TestEveryCommandHelps(t *testing.T) {
+func TestEveryCommandHasHelpAndExample(t *testing.T) {
 	t.Parallel()
 	var visit func(*cobra.Command)
 	visit = func(cmd *cobra.Command) {

@@ -17,7 +17,7 @@ func TestApplyReplacesUnreadableResourceOnlyToRepairMesh(t *testing.T) {
 		{Kind: "Zone", Name: "new", Spec: []byte(`{"kind":"Zone","name":"new","planet":"mars"}`)}}}
 
 	for leaderReadsIt, status := range map[bool]int{true: 1, false: 0} {
-		profile := hostileMesh(t, func(_ any, s grpc.ServerStream) error {
+		profile := startFakeMesh(t, func(_ any, s grpc.ServerStream) error {
 			if method, _ := grpc.Method(s.Context()); method == iapmeshv1.ConfigService_GetResources_FullMethodName {
 				return s.SendMsg(stored)
 			}
@@ -35,7 +35,7 @@ func TestApplyReplacesUnreadableResourceOnlyToRepairMesh(t *testing.T) {
 		})
 
 		line := &commandLine{t: t, profile: profile}
-		line.says(status, `unknown field "planet"`, "kind: Zone\nname: new\n", "apply", "-f", "-")
+		line.expectOutput(status, `unknown field "planet"`, "kind: Zone\nname: new\n", "apply", "-f", "-")
 	}
 }
 
@@ -46,7 +46,7 @@ func TestPruneAppliedKeepsUnreadableResource(t *testing.T) {
 			{Kind: "Zone", Name: "new", Spec: []byte(`{"kind":"Zone","name":"new","planet":"mars"}`)}},
 		Writers: &iapmeshv1.ResourceWriters{AppliedByCaller: []string{"Zone/new"}},
 	}
-	profile := hostileMesh(t, func(_ any, s grpc.ServerStream) error {
+	profile := startFakeMesh(t, func(_ any, s grpc.ServerStream) error {
 		if method, _ := grpc.Method(s.Context()); method == iapmeshv1.ConfigService_GetResources_FullMethodName {
 			return s.SendMsg(stored)
 		}
@@ -62,14 +62,14 @@ func TestPruneAppliedKeepsUnreadableResource(t *testing.T) {
 	})
 
 	line := &commandLine{t: t, profile: profile}
-	line.says(0, "Zone/new is not pruned", "{kind: Zone, name: other}",
+	line.expectOutput(0, "Zone/new is not pruned", "{kind: Zone, name: other}",
 		"apply", "-f", "-", "--prune-applied", "--yes")
 }
 
 func TestApplyDoesNotPinUnreadableVersion(t *testing.T) {
 	t.Parallel()
 	var wasRead atomic.Bool
-	profile := hostileMesh(t, func(_ any, s grpc.ServerStream) error {
+	profile := startFakeMesh(t, func(_ any, s grpc.ServerStream) error {
 		if method, _ := grpc.Method(s.Context()); method != iapmeshv1.ConfigService_GetResources_FullMethodName {
 			return s.SendMsg(&iapmeshv1.ApplyResponse{Rollout: &iapmeshv1.Rollout{AllNodes: true}})
 		}
@@ -84,5 +84,5 @@ func TestApplyDoesNotPinUnreadableVersion(t *testing.T) {
 	})
 
 	line := &commandLine{t: t, profile: profile}
-	line.says(1, `unknown field "planet"`, "{kind: Zone, name: new}", "apply", "-f", "-", "--refuse-reverts")
+	line.expectOutput(1, `unknown field "planet"`, "{kind: Zone, name: new}", "apply", "-f", "-", "--refuse-reverts")
 }

@@ -24,7 +24,7 @@ func (c *commandLine) issueOwner(name string) (*commandLine, string) {
 
 // eventuallyStderr repeats a command until it exits with the given status and its standard error matches
 // the pattern.
-func (c *commandLine) eventuallyNotes(status int, pattern string, args ...string) (stdout string) {
+func (c *commandLine) eventuallyStderr(status int, pattern string, args ...string) (stdout string) {
 	c.t.Helper()
 	c.mesh.Eventually("standard error matches "+pattern, func() bool {
 		var out, errs strings.Builder
@@ -47,10 +47,10 @@ func TestRevocationsListRemainingProfiles(t *testing.T) {
 	ci.issueOwner("deploy")
 	_, eveID := line.issueOwner("eve")
 
-	revoked := line.eventuallyNotes(0, `indirectly:\n  ci .*by bob\n  deploy .*by ci\nThe issuer .*\n$`,
+	revoked := line.eventuallyStderr(0, `indirectly:\n  ci .*by bob\n  deploy .*by ci\nThe issuer .*\n$`,
 		"revoke", "admin", bobID, "-o", "json")
-	line.eventuallyNotes(0, "No valid profile was issued by eve", "revoke", "admin", eveID)
-	blocked := line.eventuallyNotes(0, `profiles stay valid \(ci, deploy, root\)\. .*admin NAME\n$`,
+	line.eventuallyStderr(0, "No valid profile was issued by eve", "revoke", "admin", eveID)
+	blocked := line.eventuallyStderr(0, `profiles stay valid \(ci, deploy, root\)\. .*admin NAME\n$`,
 		"revoke", "user", "dev/bob", "--block", "--force", "-o", "json")
 
 	if !json.Valid([]byte(revoked)) || !json.Valid([]byte(blocked)) {
@@ -72,21 +72,21 @@ func TestSearchAndProfileNotesDuringOutages(t *testing.T) {
 
 	// Without the only aggregator, the revocation succeeds and says what is unknown.
 	mesh.In("eu-west").Stop()
-	line.eventuallyNotes(0, `(?s)could not search the whole audit log.*bob may have issued .*\n  ci `,
+	line.eventuallyStderr(0, `(?s)could not search the whole audit log.*bob may have issued .*\n  ci `,
 		"revoke", "admin", bobID)
 	mesh.In("eu-west").Start()
 	mesh.In("eu-west").AwaitReady()
 
 	mesh.In("us-east").Stop()
 	mesh.In("ap-south").Stop()
-	line.eventuallyNotes(0, "has no leader", "get", "admins")
+	line.eventuallyStderr(0, "has no leader", "get", "admins")
 
-	csv := line.eventuallyNotes(0, "has no leader", "query", "audit", "admin/ci", "-o", "csv", "--timeout", "2s")
+	csv := line.eventuallyStderr(0, "has no leader", "query", "audit", "admin/ci", "-o", "csv", "--timeout", "2s")
 	if !strings.Contains(csv, "admin.issue") || !strings.Contains(csv, "INCOMPLETE") {
 		t.Errorf("want the search without a leader to contain admin.issue and INCOMPLETE, got:\n%s", csv)
 	}
-	line.eventuallyNotes(4, `profiles stay valid \(.*deploy`,
+	line.eventuallyStderr(4, `profiles stay valid \(.*deploy`,
 		"revoke", "user", "dev/bob", "--block", "--force", "--timeout", "2s")
-	line.eventuallyNotes(4, `deploy .*issued by ci`, "revoke", "admin", ciID, "--timeout", "2s")
+	line.eventuallyStderr(4, `deploy .*issued by ci`, "revoke", "admin", ciID, "--timeout", "2s")
 	line.eventually([]string{"text=admin/ci"}, "query", "audit", "--kind", "search")
 }

@@ -15,12 +15,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAWebhookWarnsUntilItWorks(t *testing.T) {
+func TestFailingWebhookWarnsUntilItWorks(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.Start(t, "eu-west")
-	s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
+	s := &meshFixture{newCommandLine(t, mesh), mesh.In("eu-west")}
 
 	var archived atomic.Bool
 	chat := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -54,7 +54,7 @@ func TestAWebhookWarnsUntilItWorks(t *testing.T) {
  webhook: {secret: chat}}`)
 	s.doctorSays(1, "the secret chat is not a URL that begins with https://")
 	setURL(chat.URL + "/T0PSECRET")
-	s.awaitStatus("no warning with a URL", 0, isGreen)
+	s.awaitStatus("no warning with a URL", 0, hasNoWarnings)
 
 	archived.Store(true)
 	says(1, "channel_is_archived", "webhook", "test", "fire", "-o", "json")
@@ -68,5 +68,5 @@ func TestAWebhookWarnsUntilItWorks(t *testing.T) {
 
 	archived.Store(false)
 	says(0, "Teams accepts a message before its workflow runs", "webhook", "test", "fire")
-	s.awaitStatus("no warning after the test", 0, isGreen)
+	s.awaitStatus("no warning after the test", 0, hasNoWarnings)
 }

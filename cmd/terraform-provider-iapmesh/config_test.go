@@ -54,7 +54,7 @@ func hclOf(t *testing.T, text string) tftypes.Value {
 	return convert(v)
 }
 
-func TestConfigInput(t *testing.T) {
+func TestReadInputValidatesDocumentsAndFiles(t *testing.T) {
 	t.Parallel()
 	const zone = `{"kind": "Zone", "name": "a"}`
 	many := make([]string, resource.MaxResources)
@@ -117,7 +117,7 @@ func storedDocument(t *testing.T, text, source string) resource.Document {
 	return docs[0]
 }
 
-func TestConfigRefreshKeepsSpelling(t *testing.T) {
+func TestConfigRefreshKeepsUserFormatting(t *testing.T) {
 	t.Parallel()
 	const (
 		written = `{"kind": "Route", "name": "a", "hosts": ["a.example.com"], "answer": {"status": "200"},
@@ -143,7 +143,7 @@ func TestConfigRefreshKeepsSpelling(t *testing.T) {
 	}
 }
 
-func TestConfigDeletesOnlyItsOwn(t *testing.T) {
+func TestConfigDeletesOnlyResourcesItOwns(t *testing.T) {
 	t.Parallel()
 	const own = "main/AAAAAAAAAAA"
 	for name, tc := range map[string]struct {
@@ -195,7 +195,7 @@ func TestConfigWarnsOfValuesWithoutEffect(t *testing.T) {
 	}
 }
 
-func TestConfigReportsAnInterruption(t *testing.T) {
+func TestConfigCommitReportsInterruption(t *testing.T) {
 	t.Parallel()
 	m := &mesh{unknown: true}
 	m.plan.mesh = m

@@ -13,7 +13,7 @@ import (
 )
 
 // Terraform silently drops misspelled keys from an argument that has an object type.
-func TestNoArgumentHasATypeWithKeys(t *testing.T) {
+func TestNoArgumentHasObjectType(t *testing.T) {
 	t.Parallel()
 	all, err := providerserver.NewProtocol6(iapmesh{})().GetProviderSchema(t.Context(),
 		&tfprotov6.GetProviderSchemaRequest{})
@@ -84,7 +84,7 @@ func TestEveryObjectRefusesAnUnknownKey(t *testing.T) {
 	}
 }
 
-func TestValuesAreConvertedAsByTerraform(t *testing.T) {
+func TestConverterCoercesValuesLikeTerraform(t *testing.T) {
 	t.Parallel()
 	text, number, yes := tftypes.String, tftypes.Number, tftypes.NewValue(tftypes.Bool, true)
 	for _, tc := range []struct{ from, want tftypes.Value }{

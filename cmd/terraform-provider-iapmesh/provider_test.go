@@ -62,7 +62,7 @@ func configureWith(t *testing.T, ref tftypes.Value) diag.Diagnostics {
 	return resp.Diagnostics
 }
 
-func TestAProfileThatExpires(t *testing.T) {
+func TestConfigureReportsExpiringOrExpiredProfile(t *testing.T) {
 	for name, tc := range map[string]struct {
 		in       time.Duration
 		severity diag.Severity

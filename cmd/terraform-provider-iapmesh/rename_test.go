@@ -13,7 +13,7 @@ import (
 
 // referenceTemplate contains every kind of reference. <Kind> stands for the name of a resource of that
 // kind. All resources start out named "old", and "old" also appears in places that are not references.
-const referring = `
+const referenceTemplate = `
 kind: Route
 name: app
 title: old
@@ -72,8 +72,8 @@ func parse(text string) []resource.Document {
 
 // documentsWithRenamedKind returns the template's documents with the resource of the given kind named "new"
 // and all others named "old".
-func referringWith(renamed string) []resource.Document {
-	text := strings.ReplaceAll(referring, "<"+renamed+">", "new")
+func documentsWithRenamedKind(renamed string) []resource.Document {
+	text := strings.ReplaceAll(referenceTemplate, "<"+renamed+">", "new")
 	for _, kind := range resource.Kinds() {
 		text = strings.ReplaceAll(text, "<"+kind+">", "old")
 	}
@@ -84,12 +84,12 @@ func TestReferencesFollowARename(t *testing.T) {
 	t.Parallel()
 	for _, kind := range resource.Kinds() {
 		unreferenced := slices.Contains([]string{"Policy", "Settings"}, kind)
-		if strings.Contains(referring, "<"+kind+">") == unreferenced {
+		if strings.Contains(referenceTemplate, "<"+kind+">") == unreferenced {
 			t.Errorf("%s: add the references to this kind to the test, and to renamer", kind)
 		}
 
-		target, want := resource.Ref{Kind: kind, Name: "old"}, referringWith(kind)
-		for i, doc := range referringWith("") {
+		target, want := resource.Ref{Kind: kind, Name: "old"}, documentsWithRenamedKind(kind)
+		for i, doc := range documentsWithRenamedKind("") {
 			got := must.Get(withRenamed(doc, target, "new"))
 			if diff := cmp.Diff(string(want[i].JSON), string(got.JSON)); diff != "" {
 				t.Errorf("rename %s, in %s (-want +got):\n%s", target, doc.Ref(), diff)
@@ -102,7 +102,7 @@ func TestReferencesFollowARename(t *testing.T) {
 	}
 }
 
-func TestReferencesFollowOnlyIfRulesKeepTheirMeaning(t *testing.T) {
+func TestRenameUpdatesReferencesOnlyIfRulesKeepMeaning(t *testing.T) {
 	t.Parallel()
 	const child = "{kind: Zone, name: child, parents: [old]}"
 	for name, tc := range map[string]struct {

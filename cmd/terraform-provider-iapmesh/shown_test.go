@@ -8,7 +8,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tfprotov6"
 )
 
-func TestShownWarnings(t *testing.T) {
+func TestShownWarningsAreNotRepeatedWithinCommand(t *testing.T) {
 	t.Parallel()
 	const warning, failure = tfprotov6.DiagnosticSeverityWarning, tfprotov6.DiagnosticSeverityError
 	for _, tc := range []struct {
@@ -43,7 +43,7 @@ func TestShownWarnings(t *testing.T) {
 	}
 }
 
-func TestProcessStart(t *testing.T) {
+func TestProcessStartIsStableAndDiffersBetweenProcesses(t *testing.T) {
 	t.Parallel()
 	own, first := processStart(os.Getpid()), processStart(1)
 	if own == "" || own == first || own != processStart(os.Getpid()) {

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestSchemas(t *testing.T) {
+func TestSchemasAreValidAndDocumented(t *testing.T) {
 	t.Parallel()
 	for _, kind := range resource.Kinds() {
 		s := schemaOf(kind)
@@ -54,7 +54,7 @@ func value(t *testing.T, kind, text string) tftypes.Value {
 }
 
 // A resource is written as JSON and parsed as YAML. The round trip must not change any string.
-func TestTextStaysAsItIs(t *testing.T) {
+func TestStringsSurviveJSONToYAMLRoundTrip(t *testing.T) {
 	t.Parallel()
 	for _, want := range []string{
 		"permit (principal, action, resource);\n// a: b # c\n", "a\tb\r\nc \\ \"d\" 'e' `f`", "{{ x }} [1] & *a !b %c @d",
@@ -79,7 +79,7 @@ func TestTextStaysAsItIs(t *testing.T) {
 const route = `{"name": "r", "hosts": ["a.test"], "upstreams": [{"url": "http://a", "weight": 2}], "timeout": "1h0m0s",
 	"assertion": {"headers": ["X"]}, "allow": [{"anyone": true, "mfa": "1h0m0s"}], "tags": {"a": "b"}}`
 
-func TestAPlanShowsOnlyWhatChanges(t *testing.T) {
+func TestPlanIgnoresEquivalentSpellings(t *testing.T) {
 	t.Parallel()
 	written := strings.ReplaceAll(route, "1h0m0s", "60m")
 	for name, tc := range map[string]struct {
@@ -115,7 +115,7 @@ func TestAPlanShowsOnlyWhatChanges(t *testing.T) {
 	}
 }
 
-func TestWhatIsReadIsSpelledLikeTheState(t *testing.T) {
+func TestReadKeepsSpellingOfPriorState(t *testing.T) {
 	t.Parallel()
 	state := strings.Replace(strings.ReplaceAll(route, "1h0m0s", "60m"), "{", `{"api": false, "deny": [], `, 1)
 	for name, tc := range map[string]struct{ read, want string }{
@@ -148,7 +148,7 @@ func TestWhatIsReadIsSpelledLikeTheState(t *testing.T) {
 	}
 }
 
-func TestAFieldOfANewerMeshIsNamed(t *testing.T) {
+func TestValueOfNamesUnknownFieldFromNewerMesh(t *testing.T) {
 	t.Parallel()
 	_, err := valueOf(schemaOf("Zone").Type().TerraformType(t.Context()), map[string]any{"kind": "Zone", "shape": "x"})
 	if err == nil || !strings.Contains(err.Error(), `"shape"`) {
@@ -156,7 +156,7 @@ func TestAFieldOfANewerMeshIsNamed(t *testing.T) {
 	}
 }
 
-func TestToolsNeedMCP(t *testing.T) {
+func TestToolsAttributeRequiresMCP(t *testing.T) {
 	t.Parallel()
 	tools := strings.Replace(route, `"anyone": true`, `"anyone": true, "tools": ["get_*"]`, 1)
 	if _, err := documentOf("Route", value(t, "Route", tools)); err == nil || !strings.Contains(err.Error(), "mcp") {
@@ -169,7 +169,7 @@ func TestToolsNeedMCP(t *testing.T) {
 	}
 }
 
-func TestRateIsText(t *testing.T) {
+func TestRateAttributeIsStringWithUnit(t *testing.T) {
 	t.Parallel()
 	with := func(rate string) tftypes.Value {
 		return value(t, "Route", strings.Replace(route, "{", `{"rate": "`+rate+`", `, 1))
@@ -185,7 +185,7 @@ func TestRateIsText(t *testing.T) {
 	}
 }
 
-func TestStepUpAndDeviceAttributes(t *testing.T) {
+func TestStepUpAndDeviceAttributesReachDocument(t *testing.T) {
 	t.Parallel()
 	for kind, tc := range map[string]struct{ text, want string }{
 		"Route": {strings.Replace(route, `"anyone": true`, `"anyone": true, "acr": ["phr"], "devices": ["laptops"]`, 1),

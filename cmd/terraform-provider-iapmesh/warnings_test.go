@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestWideningsAreClassifiedByCode(t *testing.T) {
+func TestAccessWideningFindingsAreClassifiedByCode(t *testing.T) {
 	t.Parallel()
 	public, texts := effect{}.widenings(finding.List{
 		finding.New(diag.FindingRoutePublic, "a", "route/wiki"),

@@ -104,7 +104,7 @@ func startCompanyNodes(t *testing.T, program string) *company {
 		n.Config = m.Write(n.Name+".yaml", text)
 	}
 
-	c.serveOthers(cert, key)
+	c.startProviderAndApp(cert, key)
 	m.Run("init", "--config", c.control.Config, "--trust-domain", "mesh.test", "--bootstrap-key-file",
 		bootstrapKey, "--bootstrap-grants", "control,proxy,aggregator", "--profile-out", m.Profile)
 	t.Cleanup(m.End)
@@ -130,7 +130,7 @@ func (c *company) routeThatRefuses(i int, methods string) string {
 }
 
 // startProviderAndApp runs the identity provider and an application.
-func (c *company) serveOthers(cert, key string) {
+func (c *company) startProviderAndApp(cert, key string) {
 	c.T.Helper()
 	application := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	c.T.Cleanup(application.Close)

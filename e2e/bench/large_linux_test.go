@@ -15,7 +15,7 @@ func TestLargeMesh(t *testing.T) {
 		return
 	}
 	const size = 200
-	m := startLargeMesh(t, largeConfig{size: size, calm: 300 * time.Millisecond, patience: 3 * time.Minute})
+	m := startLargeMesh(t, largeConfig{size: size, quietPeriod: 300 * time.Millisecond, patience: 3 * time.Minute})
 	must := func(what string, err error) {
 		t.Helper()
 		if err != nil {

@@ -81,7 +81,7 @@ func TestLargeMeshCosts(t *testing.T) {
 		return
 	}
 
-	config := largeConfig{size: size, calm: time.Second, patience: 10 * time.Minute,
+	config := largeConfig{size: size, quietPeriod: time.Second, patience: 10 * time.Minute,
 		profiles: os.Getenv("IAPMESH_PROFILES"), defaultTimeouts: true}
 	if config.profiles != "" {
 		if err := os.MkdirAll(config.profiles, 0o755); err != nil {
@@ -149,24 +149,24 @@ func (b *largeBench) result(what, measured, wanted string, met bool) {
 
 // atMost reports a number against its budget. If invalidReason is not empty, it explains why the number is
 // not valid.
-func (b *largeBench) atMost(what string, measured, budget float64, unit, doubt string) {
+func (b *largeBench) atMost(what string, measured, budget float64, unit, invalidReason string) {
 	text := strconv.FormatFloat(measured, 'f', 0, 64) + " " + unit
 	if measured < 100 {
 		text = strconv.FormatFloat(measured, 'g', 3, 64) + " " + unit
 	}
 
 	if measured <= 0 {
-		doubt = "it is lost in the noise of the idle mesh"
+		invalidReason = "it is lost in the noise of the idle mesh"
 	}
-	if doubt != "" {
-		b.result(what, text, fmt.Sprintf("%v  NOT VALID: %s", budget, doubt), true)
+	if invalidReason != "" {
+		b.result(what, text, fmt.Sprintf("%v  NOT VALID: %s", budget, invalidReason), true)
 		return
 	}
 	b.result(what, text, fmt.Sprint(budget), measured <= budget)
 }
 
 // whyInvalid returns the reason why the CPU time is not valid, or "" if it is valid.
-func (c meshCost) doubt() string {
+func (c meshCost) whyInvalid() string {
 	if c.election {
 		return "the leader has changed"
 	}
@@ -176,11 +176,11 @@ func (c meshCost) doubt() string {
 	return ""
 }
 
-func (b *largeBench) doubtOfIdle(c meshCost) string {
+func (b *largeBench) whyIdleInvalid(c meshCost) string {
 	if c.cores().all() > 0.9*float64(runtime.NumCPU()) {
 		return "the mesh took all cores"
 	}
-	return c.doubt()
+	return c.whyInvalid()
 }
 
 // mean runs an event several times, and stores the mean cost of one event in into[name].
@@ -246,7 +246,7 @@ func (b *largeBench) measureIdle() error {
 	if b.rows.MatchString("vanish") {
 		gone = b.startMoreProxies()
 		b.visitors.near.Store(true) // keep users off /far, or their requests would reveal the vanished proxies to the entry proxy
-		if err := errors.Join(b.settle(2*b.calm), vanish(gone)); err != nil {
+		if err := errors.Join(b.settle(2*b.quietPeriod), vanish(gone)); err != nil {
 			return err
 		}
 		b.say("four of the five proxies in %s have vanished", harness.FarRegion)
@@ -258,8 +258,8 @@ func (b *largeBench) measureIdle() error {
 	}
 	b.full["idle"] = idle
 	b.say("  idle for a minute: %.2f of %d cores in all; %s", idle.cores().all(), runtime.NumCPU(), idle)
-	b.atMost("idle leader", idle.cores().leader, 0.7, "cores", b.doubtOfIdle(idle))
-	b.atMost("idle aggregator", idle.cores().aggregator, 0.2, "cores", b.doubtOfIdle(idle))
+	b.atMost("idle leader", idle.cores().leader, 0.7, "cores", b.whyIdleInvalid(idle))
+	b.atMost("idle aggregator", idle.cores().aggregator, 0.2, "cores", b.whyIdleInvalid(idle))
 	b.say("  memory (RssAnon): the leader %.0f MB, the aggregator %.0f, a real proxy %.0f, the first of %d pools %.0f",
 		b.memory(b.leader().Cmd.Process.Pid), b.memory(b.aggregator.Cmd.Process.Pid),
 		b.memory(b.proxies[0].Cmd.Process.Pid), len(b.pools), b.memory(b.pools[0].pid))
@@ -278,7 +278,7 @@ func (b *largeBench) measureIdle() error {
 			return err
 		}
 	}
-	return b.settle(3 * b.calm)
+	return b.settle(3 * b.quietPeriod)
 }
 
 func (b *largeBench) memory(pid int) float64 {
@@ -297,7 +297,7 @@ func (b *largeBench) measureDeparture() error {
 	c, err := b.mean(b.full, "departure", b.leaveOne)
 	if err == nil {
 		b.atMost("a departure: the leader's CPU time, while all nodes follow", 1000*c.cpu.leader, 20, "ms",
-			c.doubt())
+			c.whyInvalid())
 	}
 	return err
 }
@@ -308,7 +308,7 @@ func (b *largeBench) measureDepartureAlone() error {
 	if err := b.stopHollow(); err != nil {
 		return err
 	}
-	<-time.After(5 * b.calm) // wait for the control nodes to close their connections
+	<-time.After(5 * b.quietPeriod) // wait for the control nodes to close their connections
 
 	var err error
 	if b.baseline, err = b.idle("baseline-alone", baselineFor); err != nil {
@@ -318,7 +318,7 @@ func (b *largeBench) measureDepartureAlone() error {
 	c, err := b.mean(map[string]meshCost{}, "departure-alone", b.leaveOne)
 	if err == nil {
 		b.atMost("a departure: the leader's CPU time, while no hollow node runs", 1000*c.cpu.leader, 20, "ms",
-			c.doubt())
+			c.whyInvalid())
 	}
 	return err
 }
@@ -326,7 +326,7 @@ func (b *largeBench) measureDepartureAlone() error {
 func (b *largeBench) measureRevocation() error {
 	c, err := b.mean(b.full, "revocation", b.revocations())
 	if err == nil {
-		b.atMost("revoke user --wait: CPU time of the control nodes", c.cpu.controls, 1, "s", c.doubt())
+		b.atMost("revoke user --wait: CPU time of the control nodes", c.cpu.controls, 1, "s", c.whyInvalid())
 	}
 	return err
 }
@@ -341,9 +341,9 @@ func (b *largeBench) compareSizes() error {
 	sizes := float64(b.size) / float64(b.size/10)
 	compare := func(what, name string, of func(meshCost) float64) {
 		small, full := b.small[name], b.full[name]
-		doubt := cmp.Or(small.doubt(), full.doubt())
+		doubt := cmp.Or(small.whyInvalid(), full.whyInvalid())
 		if name == "idle" {
-			doubt = cmp.Or(doubt, b.doubtOfIdle(full))
+			doubt = cmp.Or(doubt, b.whyIdleInvalid(full))
 		}
 		what = fmt.Sprintf("for each node, from %d to %d: %s", b.size/10, b.size, what)
 		if of(small) <= 0 {
@@ -387,7 +387,7 @@ func (b *largeBench) measureElection() error {
 
 	b.startReal(killed)
 	killed.IsReady()
-	if err = errors.Join(err, b.settle(3*b.calm)); err != nil {
+	if err = errors.Join(err, b.settle(3*b.quietPeriod)); err != nil {
 		return err
 	}
 	// Measure a new baseline, because nodes now follow different control nodes.

@@ -126,7 +126,7 @@ func (m *largeMesh) repeat(name string, times int, event func() error) (meshCost
 				return err
 			}
 		}
-		return m.settle(m.calm)
+		return m.settle(m.quietPeriod)
 	})
 }
 

@@ -98,7 +98,7 @@ func (b *largeBench) measureFleet(name string, count int, budget float64, operat
 		if err != nil {
 			b.say("  %s has failed after %.0f s: %v", name, took.Seconds(), err)
 		}
-		return errors.Join(err, b.settle(5*b.calm))
+		return errors.Join(err, b.settle(5*b.quietPeriod))
 	})
 	if c.lasted == 0 {
 		return err
@@ -193,5 +193,5 @@ func (b *largeBench) measureBusyRevocation() error {
 	b.say("  revoke user --wait: %s when idle, %s during a rotation", idle.Round(time.Millisecond),
 		busy.Round(time.Millisecond))
 	b.atMost("revoke user during a rotation, × idle", busy.Seconds()/idle.Seconds(), 2, "×", "")
-	return errors.Join(rotationErr, b.settle(5*b.calm))
+	return errors.Join(rotationErr, b.settle(5*b.quietPeriod))
 }

@@ -42,10 +42,10 @@ type largeMesh struct {
 
 // largeConfig holds the settings that differ between the test and the benchmarks.
 type largeConfig struct {
-	size     int           // maximum number of hollow nodes
-	calm     time.Duration // time without a commit after which an event counts as finished
-	patience time.Duration // timeout of each wait
-	profiles string        // directory for CPU profiles; empty to write none
+	size        int           // maximum number of hollow nodes
+	quietPeriod time.Duration // time without a commit after which an event counts as finished
+	patience    time.Duration // timeout of each wait
+	profiles    string        // directory for CPU profiles; empty to write none
 
 	// defaultTimeouts runs the measured commands with the CLI's default timeouts, so that they fail where a
 	// user's would. The test shares its machine, and needs longer timeouts.

@@ -146,7 +146,7 @@ func (m *largeMesh) noneIsSilent() error {
 	}
 	for _, n := range status.Nodes {
 		if n.Node.Silent && slices.Contains(m.pools, m.poolOf[n.Node.Name]) {
-			<-time.After(m.calm) // slow down the polling, because the status of a large mesh is expensive
+			<-time.After(m.quietPeriod) // slow down the polling, because the status of a large mesh is expensive
 			return fmt.Errorf("%s is marked as silent", n.Node.Name)
 		}
 	}
@@ -217,7 +217,7 @@ func (m *largeMesh) growTo(size int) error {
 	}
 
 	m.say("%d hollow nodes run in %d regions; their start: %s", size, size/nodesPerRegion, starts)
-	return m.settle(m.calm)
+	return m.settle(m.quietPeriod)
 }
 
 func (m *largeMesh) joinUntil(size int) error {

@@ -38,7 +38,7 @@ func TestLargeMeshSites(t *testing.T) {
 		return
 	}
 
-	b := &largeBench{largeMesh: startLargeMesh(t, largeConfig{size: proxies + sites, calm: time.Second,
+	b := &largeBench{largeMesh: startLargeMesh(t, largeConfig{size: proxies + sites, quietPeriod: time.Second,
 		patience: 20 * time.Minute})}
 	b.routesToSites(sites)
 	if err := b.joinUntil(proxies); err != nil {
@@ -229,7 +229,7 @@ func (m *largeMesh) hasFewConnectionsToSites() {
 	if err := m.startHollow(); err != nil {
 		m.T.Fatal(err)
 	}
-	if err := m.settle(m.calm); err != nil {
+	if err := m.settle(m.quietPeriod); err != nil {
 		m.T.Fatal(err)
 	}
 

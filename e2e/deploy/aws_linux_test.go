@@ -53,9 +53,9 @@ func TestReleaseRunsInAWS(t *testing.T) {
 	c.awaitMachines()
 	t.Logf("six machines have started and joined in %s", time.Since(began).Round(time.Second))
 	c.does(readme["Create the mesh"][0])
-	before := c.isWhole()
+	before := c.awaitHealthyMesh()
 
-	refused := proxies[0].does("aws secretsmanager get-secret-value --region eu-west-1 --secret-id " +
+	refused := proxies[0].runShell("aws secretsmanager get-secret-value --region eu-west-1 --secret-id " +
 		c.does("terraform output -json secrets | jq -r .control") + " 2>&1 >/dev/null || true")
 	if !strings.Contains(refused, "AccessDenied") {
 		t.Errorf("a proxy reading the control nodes' key got %q, want AccessDenied", refused)
@@ -70,7 +70,7 @@ func TestReleaseRunsInAWS(t *testing.T) {
 	c.readState()
 	c.bootControl("us-east-1-a")
 	c.awaitMachines()
-	if after := c.isWhole(); after["us-east-1-a"] != before["us-east-1-a"] {
+	if after := c.awaitHealthyMesh(); after["us-east-1-a"] != before["us-east-1-a"] {
 		t.Error("the control node has a new ID after moving its disk to a new machine, want the same ID")
 	}
 
@@ -80,7 +80,7 @@ func TestReleaseRunsInAWS(t *testing.T) {
 	c.readState()
 	c.bootControl("eu-west-1-a")
 	c.awaitMachines()
-	if after := c.isWhole(); after["eu-west-1-a"] == before["eu-west-1-a"] {
+	if after := c.awaitHealthyMesh(); after["eu-west-1-a"] == before["eu-west-1-a"] {
 		t.Error("the control node kept its ID although its disk was replaced, want a new ID")
 	}
 	c.does(readme["Replace a control node's disk"][1])
@@ -101,9 +101,9 @@ func TestReleaseRunsInAWS(t *testing.T) {
 
 	t.Log("a proxy restarts")
 	c.balancerUses(proxies[0], false)
-	proxies[0].does("systemctl restart iapmesh")
+	proxies[0].runShell("systemctl restart iapmesh")
 	harness.Eventually(t, machineWithin, "the restarted proxy passes its health check", func() error { return c.checkHealth(proxies[0]) })
-	if after := c.isWhole(); after[proxies[0].id] != before[proxies[0].id] {
+	if after := c.awaitHealthyMesh(); after[proxies[0].id] != before[proxies[0].id] {
 		t.Error("the proxy has a new ID after a restart, want the same ID")
 	}
 	stopOrders()
@@ -132,17 +132,17 @@ func (c *cloud) renewsConsoleCertificate(control, proxy *instance) {
 	serves := func(host string) {
 		// Each attempt is a new process, because curl's own retries can resume a session with the old certificate.
 		get := "curl -sS --noproxy '*' -o /dev/null --resolve " + host + ":8443:127.0.0.1 https://" + host + ":8443/"
-		control.does("for i in $(seq 30); do " + get + " && exit; sleep 1; done\n" +
+		control.runShell("for i in $(seq 30); do " + get + " && exit; sleep 1; done\n" +
 			"ls -l /etc/iapmesh >&2; journalctl -n 20 -u iapmesh-console-certificate >&2; exit 1")
 	}
 	serves("console.example.com")
 
 	c.storesConsoleCertificate("renewed.example.com")
-	control.does("systemctl is-active iapmesh-console-certificate.timer && systemctl start iapmesh-console-certificate")
+	control.runShell("systemctl is-active iapmesh-console-certificate.timer && systemctl start iapmesh-console-certificate")
 	serves("renewed.example.com")
 
 	arn := c.does("aws secretsmanager describe-secret --secret-id iapmesh/console --query ARN --output text")
-	refused := proxy.does("aws secretsmanager get-secret-value --region eu-west-1 --secret-id " + arn +
+	refused := proxy.runShell("aws secretsmanager get-secret-value --region eu-west-1 --secret-id " + arn +
 		" 2>&1 >/dev/null || true")
 	if !strings.Contains(refused, "AccessDenied") {
 		c.t.Errorf("a proxy reading the console's key got %q, want AccessDenied", refused)
@@ -169,7 +169,7 @@ func readmeCommands(t *testing.T) map[string][]string {
 
 // awaitHealthyMesh waits until the mesh has exactly one live node for each machine, and three of them vote.
 // It returns the node IDs by name.
-func (c *cloud) isWhole() (ids map[string]string) {
+func (c *cloud) awaitHealthyMesh() (ids map[string]string) {
 	c.t.Helper()
 	harness.Eventually(c.t, machineWithin, "the mesh has one live node per machine and three voters", func() error {
 		status, err := c.Status()

@@ -30,7 +30,7 @@ claim() {
 const chartUpgrade = "helm upgrade mesh -f values.yaml " + chart
 
 // Like TestChart, this test needs only an API server, but it takes too long for make e2e.
-func TestReleaseChartValues(t *testing.T) {
+func TestReleaseChartAppliesValuesAndRefusesRiskyUpgrades(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t)
 	cluster := harness.StartKubeAPI(t)

@@ -123,13 +123,13 @@ func newCloud(t *testing.T) *cloud {
 		"provider_installation {\n dev_overrides {\n \"hashicorp/aws\" = %q\n \"iapmesh/iapmesh\" = %q\n }\n}\n",
 		c.only(tools+"/plugins/*/hashicorp/aws/*/linux_amd64"), c.only(release+"/terraform/*/iapmesh/iapmesh/*/linux_amd64")))
 
-	const unasked = "-auto-approve -input=false -no-color -parallelism=50"
+	const nonInteractive = "-auto-approve -input=false -no-color -parallelism=50"
 	home := t.TempDir()
 	c.Env = []string{"PATH=" + bin + ":" + os.Getenv("PATH"), "HOME=" + home, "XDG_CONFIG_HOME=" + home,
 		"DBUS_SESSION_BUS_ADDRESS=none:", "AWS_ENDPOINT_URL=http://127.0.0.1:5000", "AWS_DEFAULT_REGION=eu-west-1",
 		"AWS_ACCESS_KEY_ID=administrator", "AWS_SECRET_ACCESS_KEY=none", "AWS_CA_BUNDLE=" + c.authority.CertFile(),
-		"CHECKPOINT_DISABLE=1", "TF_CLI_CONFIG_FILE=" + filepath.Join(bin, "terraformrc"), "TF_CLI_ARGS_apply=" + unasked,
-		"TF_CLI_ARGS_destroy=" + unasked, "TF_CLI_ARGS_plan=-no-color", fmt.Sprintf("TF_VAR_package_sha256=%x", sha256.Sum256(content))}
+		"CHECKPOINT_DISABLE=1", "TF_CLI_CONFIG_FILE=" + filepath.Join(bin, "terraformrc"), "TF_CLI_ARGS_apply=" + nonInteractive,
+		"TF_CLI_ARGS_destroy=" + nonInteractive, "TF_CLI_ARGS_plan=-no-color", fmt.Sprintf("TF_VAR_package_sha256=%x", sha256.Sum256(content))}
 	c.Start = func(cmd *exec.Cmd) error { // Run commands with the cloud's /etc/hosts.
 		cmd.Args = append([]string{"unshare", "--mount", "sh", "-ec", `mount --bind "$0" /etc/hosts; exec "$@"`, c.names,
 			cmd.Path}, cmd.Args[1:]...)
@@ -190,9 +190,9 @@ func (c *cloud) connectHosts() {
 	c.must(err)
 
 	ctx, stop := context.WithCancel(context.WithoutCancel(c.t.Context()))
-	carried := make(chan error)
-	go func() { carried <- c.network.Run(ctx) }()
-	c.t.Cleanup(func() { stop(); <-carried })
+	networkDone := make(chan error)
+	go func() { networkDone <- c.network.Run(ctx) }()
+	c.t.Cleanup(func() { stop(); <-networkDone })
 	c.office = c.network.Host("office")
 	c.routeAll(c.network.Host("metadata"))
 }
@@ -391,13 +391,13 @@ func (c *cloud) awaitMachines() {
 		if len(result.V1.Errors) > 0 {
 			c.t.Fatalf("cloud-init on %s reported errors: %q", m.id, result.V1.Errors)
 		}
-		if out := m.does("cloud-init schema --system 2>&1 || true"); !strings.Contains(out, "Valid cloud-config") {
+		if out := m.runShell("cloud-init schema --system 2>&1 || true"); !strings.Contains(out, "Valid cloud-config") {
 			c.t.Errorf("the user data of %s is not a valid cloud-config: %s", m.id, out)
 		}
 
-		m.does("if grep -rl 'iapk_[0-9A-Za-z]' /etc /root /tmp /var/log /var/lib/cloud /var/lib/iapmesh; then exit 1; fi")
+		m.runShell("if grep -rl 'iapk_[0-9A-Za-z]' /etc /root /tmp /var/log /var/lib/cloud /var/lib/iapmesh; then exit 1; fi")
 		if !strings.HasSuffix(m.role, "-proxy") {
-			m.does("mountpoint /var/lib/iapmesh; [ ! -e /var/lib/iapmesh/new ]")
+			m.runShell("mountpoint /var/lib/iapmesh; [ ! -e /var/lib/iapmesh/new ]")
 			continue
 		}
 

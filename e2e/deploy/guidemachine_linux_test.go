@@ -53,7 +53,7 @@ func guideSection(t *testing.T, page, heading string, blockCount int) (text stri
 // guideMachine is a host on which a new user types the guide's commands. The test stands in for apt and
 // systemd; TestReleaseInstallsPackage uses the real ones.
 type guideMachine struct {
-	*newcomer
+	*installGuideUser
 	name, address string
 	host          *hosts.Host
 	home          string // also the working directory, so that machines share no files
@@ -169,11 +169,11 @@ func runHosts(t *testing.T, addresses ...string) *hosts.Network {
 	}
 
 	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
-	carried := make(chan error, 1)
-	go func() { carried <- network.Run(ctx) }()
+	networkDone := make(chan error, 1)
+	go func() { networkDone <- network.Run(ctx) }()
 	t.Cleanup(func() {
 		stop()
-		<-carried
+		<-networkDone
 	})
 	return network
 }

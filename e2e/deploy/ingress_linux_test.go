@@ -33,8 +33,8 @@ func TestIngressController(t *testing.T) {
 		"manual-edit": manualEditsAreReverted,
 		"owner":       controllerRefusesOwnerRole,
 		"old-mesh":    controllerExplainsOldMesh,
-		"other-tools": otherToolsDoNotCloseIngresses,
-		"provider":    addedProviderNamesIngresses,
+		"other-tools": foreignAnnotationsDoNotBlockIngresses,
+		"provider":    addingProviderListsAffectedIngresses,
 		"suspended":   suspendedZoneKeepsAddresses,
 	}
 	sequential := []struct {

@@ -13,7 +13,7 @@ import (
 // These scenarios of TestIngressController cover migrating existing Ingresses, identity providers and
 // clusters to a mesh.
 
-func otherToolsDoNotCloseIngresses(f ingressFixture) {
+func foreignAnnotationsDoNotBlockIngresses(f ingressFixture) {
 	const solver = "{path: /.well-known/acme-challenge/token, pathType: Exact, " +
 		"backend: {service: {name: cm-acme-http-solver-x7k2p, port: {number: 8089}}}}"
 	f.publish(testIngress{name: "haproxy", annotation: "haproxy.org/allow-list: 198.51.100.0/24"},
@@ -39,7 +39,7 @@ func otherToolsDoNotCloseIngresses(f ingressFixture) {
 	}
 }
 
-func addedProviderNamesIngresses(f ingressFixture) {
+func addingProviderListsAffectedIngresses(f ingressFixture) {
 	f.applyAsOwner(strings.Replace(teamZone(f.team), "[dev]", "[]", 1))
 	f.publish(testIngress{name: "everyone", route: "allow: [{authenticated: true}]"}, testIngress{name: "machines"})
 

@@ -26,7 +26,7 @@ import (
 
 // maxTimeToSignIn is the longest that it may take from the first command in docs/install.md until a user is
 // signed in.
-const soonSignedIn = 3 * time.Minute
+const maxTimeToSignIn = 3 * time.Minute
 
 // Headings of docs/install.md.
 const (
@@ -42,7 +42,7 @@ var (
 
 // installGuideUser follows docs/install.md as a new user would. The test supplies the identity provider and
 // the application.
-type newcomer struct {
+type installGuideUser struct {
 	t         *testing.T
 	dir       string // where the commands run
 	authority *ca.Authority
@@ -53,18 +53,20 @@ type newcomer struct {
 	answers      []harness.Exchange // the answers to the prompts of `iapmesh setup`
 }
 
-func (n *newcomer) host(name string) string { return name + "." + cmp.Or(n.domain, "example.com") }
+func (n *installGuideUser) host(name string) string {
+	return name + "." + cmp.Or(n.domain, "example.com")
+}
 
-func (n *newcomer) origin(name string) string {
+func (n *installGuideUser) origin(name string) string {
 	return strings.TrimSuffix("https://"+n.host(name)+":"+n.port, ":")
 }
 
-func (n *newcomer) consoleURL() string { return "https://" + n.host("console") + ":8443/" }
+func (n *installGuideUser) consoleURL() string { return "https://" + n.host("console") + ":8443/" }
 
 // prepareGuide writes the files that the guide requires into n.dir, and returns the guide's commands keyed
 // by section title. It also starts the identity provider and the application on listeners from listen; the
 // node reaches both at address.
-func (n *newcomer) prepares(listen func() (net.Listener, error), address string) (commands map[string]string) {
+func (n *installGuideUser) prepareGuide(listen func() (net.Listener, error), address string) (commands map[string]string) {
 	n.t.Helper()
 	guide, err := os.ReadFile("../docs/install.md")
 	if err != nil {
@@ -95,8 +97,8 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	}
 	n.user = provider.Users()[0]
 
-	n.serves(sso, &tls.Config{Certificates: []tls.Certificate{leaf}}, provider.Handler())
-	n.serves(application, nil, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	n.startServer(sso, &tls.Config{Certificates: []tls.Certificate{leaf}}, provider.Handler())
+	n.startServer(application, nil, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get(app.AssertionHeader) != "" {
 			_, _ = w.Write([]byte("the application"))
 		}
@@ -137,14 +139,14 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	return commands
 }
 
-func (n *newcomer) getsRelease() {
+func (n *installGuideUser) copyRelease() {
 	n.t.Helper()
 	if err := harness.Exec("cp", "-r", os.Getenv("IAPMESH_RELEASE"), filepath.Join(n.dir, "dist")); err != nil {
 		n.t.Fatal(err)
 	}
 }
 
-func (n *newcomer) serves(l net.Listener, secure *tls.Config, h http.Handler) {
+func (n *installGuideUser) startServer(l net.Listener, secure *tls.Config, h http.Handler) {
 	s := httptest.NewUnstartedServer(h)
 	_ = s.Listener.Close()
 	s.Listener, s.TLS = l, secure
@@ -158,7 +160,7 @@ func (n *newcomer) serves(l net.Listener, secure *tls.Config, h http.Handler) {
 
 // signInToApp signs in to the application, and checks that at most maxTimeToSignIn has passed since the
 // guide's first command.
-func (n *newcomer) signsIn(config dev.Config, since time.Time) {
+func (n *installGuideUser) signInToApp(config dev.Config, since time.Time) {
 	n.t.Helper()
 	config.CA, config.Timeout = n.authority.Pool(), harness.RequestWithin
 	config.Hosts = map[string]string{}
@@ -192,14 +194,14 @@ func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 
 	took := time.Since(since)
 	n.t.Logf("time from the first command until the user was signed in: %s", took.Round(100*time.Millisecond))
-	if took > soonSignedIn {
-		n.t.Errorf("time from the first command until the user was signed in = %v, want at most %s", took, soonSignedIn)
+	if took > maxTimeToSignIn {
+		n.t.Errorf("time from the first command until the user was signed in = %v, want at most %s", took, maxTimeToSignIn)
 	}
 }
 
 // signInToConsole signs in to the console as the first administrator, in a browser that trusts the
 // console's certificate.
-func (n *newcomer) opensConsole(config dev.Config, certificate []byte) {
+func (n *installGuideUser) signInToConsole(config dev.Config, certificate []byte) {
 	n.t.Helper()
 	config.CA, config.Timeout = n.authority.Pool(), harness.RequestWithin
 	config.CA.AppendCertsFromPEM(certificate)
@@ -232,12 +234,12 @@ func TestReleaseInstallsPackage(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	n := &newcomer{t: t, dir: filepath.Join(m.root, "root")}
-	commands := n.prepares(func() (net.Listener, error) { return host.Listen(0) }, "127.0.0.1")
-	n.getsRelease()
+	n := &installGuideUser{t: t, dir: filepath.Join(m.root, "root")}
+	commands := n.prepareGuide(func() (net.Listener, error) { return host.Listen(0) }, "127.0.0.1")
+	n.copyRelease()
 	m.write("etc/hosts", []byte("127.0.0.1 localhost sso.example.com app.example.com auth.example.com "+
 		"console.example.com\n"))
-	m.does("mkdir -p /etc/ssl/certs")
+	m.runShell("mkdir -p /etc/ssl/certs")
 	m.write("etc/ssl/certs/ca-certificates.crt", n.authority.CertPEM())
 
 	began := time.Now()
@@ -252,19 +254,19 @@ func TestReleaseInstallsPackage(t *testing.T) {
 		t.Errorf("the output of setup does not show the systemctl command that starts the node:\n%s", shown)
 	}
 
-	n.signsIn(dev.Config{Dial: host.Dial}, began)
-	n.opensConsole(dev.Config{Dial: host.Dial}, []byte(m.does("cat /etc/iapmesh/console.crt")))
+	n.signInToApp(dev.Config{Dial: host.Dial}, began)
+	n.signInToConsole(dev.Config{Dial: host.Dial}, []byte(m.runShell("cat /etc/iapmesh/console.crt")))
 	harness.Eventually(t, time.Minute, "the leader lists the user's session", func() error {
-		if got := m.does("HOME=/root iapmesh get sessions"); !strings.Contains(got, n.user.Username) {
+		if got := m.runShell("HOME=/root iapmesh get sessions"); !strings.Contains(got, n.user.Username) {
 			return fmt.Errorf("sessions: %s", got)
 		}
 		return nil
 	})
 
-	m.does("export HOME=/root" + requireNoWarnings)
+	m.runShell("export HOME=/root" + requireNoWarnings)
 
 	want := "root:iapmesh 640 console.key\nroot:root 644 node.yaml.example"
-	if got := m.does("cd /etc/iapmesh; stat -c '%U:%G %a %n' *.key node.yaml.example; " +
+	if got := m.runShell("cd /etc/iapmesh; stat -c '%U:%G %a %n' *.key node.yaml.example; " +
 		"find /var/lib/iapmesh ! -user iapmesh -o -perm /077"); got != want {
 		t.Errorf("file owners and modes after installation:\n%s\nwant:\n%s", got, want)
 	}
@@ -287,10 +289,10 @@ volume_path = "DIR/volumes"
 // TestReleaseInstallsContainer follows the container section of the install guide, using Podman.
 func TestReleaseInstallsContainer(t *testing.T) {
 	harness.NeedsReleaseTools(t, "podman", "runc")
-	n := &newcomer{t: t, dir: t.TempDir()}
+	n := &installGuideUser{t: t, dir: t.TempDir()}
 	const gateway = "10.88.0.1" // the gateway of Podman's default network
-	commands := n.prepares(func() (net.Listener, error) { return net.Listen("tcp4", ":0") }, gateway)
-	n.getsRelease()
+	commands := n.prepareGuide(func() (net.Listener, error) { return net.Listen("tcp4", ":0") }, gateway)
+	n.copyRelease()
 
 	for name, text := range map[string]string{
 		"hosts": gateway + " sso.example.com\n", "ca.pem": string(n.authority.CertPEM()),
@@ -323,5 +325,5 @@ func TestReleaseInstallsContainer(t *testing.T) {
 
 	began := time.Now()
 	shell(commands["Container"])
-	n.signsIn(dev.Config{}, began)
+	n.signInToApp(dev.Config{}, began)
 }

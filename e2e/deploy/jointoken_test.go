@@ -48,7 +48,7 @@ func TestTerraformManagesTokenBoundKey(t *testing.T) {
 		"terraform {\n  required_providers {\n    iapmesh = { source = \"iapmesh/iapmesh\" }\n  }\n}\n")
 	example := tf.addExamples("resource-token.tf")[0]
 
-	keyInForce := func() string {
+	activeKeyID := func() string {
 		t.Helper()
 		text, err := tf.try("output", "-raw", "join_key")
 		key, errKey := keyring.ParseSecret(text)
@@ -69,13 +69,13 @@ func TestTerraformManagesTokenBoundKey(t *testing.T) {
 	harness.ReplaceInFile(t, example, `""`, `"https://oidc.example.com"`)
 
 	tf.run("apply -auto-approve", "1 added", "iapmesh:join:pods@mesh.test")
-	first := keyInForce()
+	first := activeKeyID()
 
 	admin.Run("key", "rotate", "pods")
 	tf.run("plan -detailed-exitcode", "No changes", "was rotated outside Terraform")
 	harness.ReplaceInFile(t, example, "key_wo_version = 1", "key_wo_version = 2")
 	tf.run("apply -auto-approve", "0 added, 1 changed")
-	if keyInForce() == first {
+	if activeKeyID() == first {
 		t.Error("the key ID did not change after key_wo_version was increased, want a new key")
 	}
 

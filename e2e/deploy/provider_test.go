@@ -90,7 +90,7 @@ func (tf *terraform) run(command string, want ...string) {
 	if err != nil {
 		tf.t.Fatalf("terraform %s: %v\n%s", command, err, out)
 	}
-	tf.says(command, out, want)
+	tf.checkOutput(command, out, want)
 }
 
 // refuses runs a Terraform command, and checks that it fails and that its output contains each string in
@@ -101,12 +101,12 @@ func (tf *terraform) refuses(command string, want ...string) {
 	if err == nil {
 		tf.t.Errorf("terraform %s succeeded, want it to fail:\n%s", command, out)
 	}
-	tf.says(command, out, want)
+	tf.checkOutput(command, out, want)
 }
 
-func (tf *terraform) says(command, out string, want []string) {
+func (tf *terraform) checkOutput(command, out string, want []string) {
 	tf.t.Helper()
-	tf.keepsNoSecret(command, out)
+	tf.checkNoSecretsLeaked(command, out)
 	for _, text := range want {
 		if !strings.Contains(out, text) {
 			tf.t.Errorf("terraform %s: the output does not contain %q:\n%s", command, text, out)

@@ -43,7 +43,7 @@ func newConfigMesh(t *testing.T, program string) listMesh {
 }
 
 // requireResources checks that the mesh has exactly the wanted resources, apart from its Settings.
-func (m listMesh) has(want ...string) {
+func (m listMesh) requireResources(want ...string) {
 	m.T.Helper()
 	got := strings.Fields(strings.ToLower(m.Run("get", "all", "-o", "name")))
 	got = slices.DeleteFunc(got, func(name string) bool { return name == "settings/mesh" })
@@ -74,7 +74,7 @@ func (tf *terraform) warnsOnlyOfAccess(command string, want ...string) {
 		tf.t.Fatalf("terraform %s: got error %v, want success with no warnings except about access changes:\n%s",
 			command, err, out)
 	}
-	tf.says(command, out, want)
+	tf.checkOutput(command, out, want)
 }
 
 const wikiFile = `# The wiki.
@@ -89,7 +89,7 @@ title: Wiki
 allow: [{services: [reader]}]
 `
 
-func TestTerraformConfigPlans(t *testing.T) {
+func TestTerraformConfigPlanShowsEditsDriftAndErrors(t *testing.T) {
 	t.Parallel()
 	configPlans(newConfigMesh(t, harness.Binary(t)))
 }
@@ -124,7 +124,7 @@ func configPlans(m listMesh) {
 	if commits != 1 {
 		t.Errorf("the apply made %d commits, want 1", commits)
 	}
-	m.has("route/shop", "route/wiki", "service/ci", "service/reader", "policy/shop-admin")
+	m.requireResources("route/shop", "route/wiki", "service/ci", "service/reader", "policy/shop-admin")
 	tf.warnsOnlyOfAccess("plan -detailed-exitcode", "No changes")
 
 	t.Log("a Service that is in use is deleted in the same change as its last reference")
@@ -162,7 +162,7 @@ func configPlans(m listMesh) {
 	harness.Says(&m.CommandLine, false, "s3cret", "get", "route", "api", "-o", "yaml")
 
 	tf.warnsOnlyOfAccess("destroy -auto-approve", "Who loses access to wiki")
-	m.has()
+	m.requireResources()
 }
 
 func TestTerraformConfigWarnsOfRenamesOnlyIfAccessChanges(t *testing.T) {
@@ -248,11 +248,11 @@ func configWithUnknownValues(m listMesh) {
 	tf.write(later(3), secret, key, block("config", "main", `name = "main"`, `files = { "wiki.yaml" = local.later.file }`,
 		"documents = { api = "+api+", more = [local.later.document, null] }"))
 	tf.saysNothingOf("apply -auto-approve", "there is no secret")
-	m.has("route/api", "route/wiki", "service/extra", "service/reader")
+	m.requireResources("route/api", "route/wiki", "service/extra", "service/reader")
 	tf.run("plan -detailed-exitcode", "No changes")
 
 	tf.run("destroy -auto-approve", "5 destroyed")
-	m.has()
+	m.requireResources()
 }
 
 func TestTerraformConfigUsesOtherResourcesOfThePlan(t *testing.T) {
@@ -267,7 +267,7 @@ func TestTerraformConfigUsesOtherResourcesOfThePlan(t *testing.T) {
 		block("config", "apps", `name = "apps"`, "documents = ["+api+"]", `depends_on = [iapmesh_config.base]`))
 
 	m.tf.warnsOnlyOfAccess("apply -auto-approve", "4 added")
-	m.has("route/api", "service/ci", "zone/apps")
+	m.requireResources("route/api", "service/ci", "zone/apps")
 	m.tf.warnsOnlyOfAccess("destroy -auto-approve", "4 destroyed")
 }
 
@@ -318,7 +318,7 @@ func TestTerraformConfigExamples(t *testing.T) {
 	harness.WriteFile(t, filepath.Join(tf.dir, "mesh", "reader.yaml"), "kind: Service\nname: reader\n")
 	tf.write(example("resource-objects.tf"), example("resource-files.tf"))
 	tf.run("apply -auto-approve", "2 added")
-	m.has("identityprovider/okta", "service/reader", "route/wiki", "route/grafana", "policy/wiki-admin-mfa")
+	m.requireResources("identityprovider/okta", "service/reader", "route/wiki", "route/grafana", "policy/wiki-admin-mfa")
 	tf.run("plan -detailed-exitcode", "No changes")
 	tf.run("destroy -auto-approve")
 	m.Run("apply", "--delete", "identityprovider/okta", "--delete", "settings/mesh", "-f",
@@ -332,7 +332,7 @@ func TestTerraformConfigExamples(t *testing.T) {
 		variable "applications" { default = { wiki = { url = "http://10.1.0.100", region = "eu", group = "staff" } } }
 	`)
 	tf.run("apply -auto-approve", "2 added")
-	m.has("identityprovider/sso", "route/wiki", "zone/placeholder")
+	m.requireResources("identityprovider/sso", "route/wiki", "zone/placeholder")
 	tf.run("plan -detailed-exitcode", "No changes")
 	tf.run("destroy -auto-approve", "2 destroyed")
 }
@@ -354,5 +354,5 @@ func TestTerraformMovesTheLastRouteOfAZone(t *testing.T) {
 
 	m.tf.write(other, strings.NewReplacer("zone.handbook", "zone.other", "policy.handbook", "policy.other").Replace(route))
 	m.tf.run("apply -auto-approve", "1 changed, 2 destroyed")
-	m.has("route/handbook", "zone/other", "policy/other-admin-mfa")
+	m.requireResources("route/handbook", "zone/other", "policy/other-admin-mfa")
 }

@@ -161,7 +161,7 @@ func (e *configEditor) write(m editedMesh, more ...string) {
 
 // probeUnchanged returns a check that sends every probe for which the configurations a and b make the same
 // decision, and expects that decision.
-func (e *configEditor) agrees(a, b editedMesh) func() error {
+func (e *configEditor) probeUnchanged(a, b editedMesh) func() error {
 	first, second := a.admits(), b.admits()
 	return func() error {
 		for p, want := range first {
@@ -188,11 +188,11 @@ func (e *configEditor) agrees(a, b editedMesh) func() error {
 // requests which the change does not affect keep their outcome throughout.
 func (e *configEditor) change(next editedMesh, want []string, command func()) {
 	e.t.Helper()
-	holdsThroughout(e.t, e.agrees(e.current, next), func() {
+	holdsThroughout(e.t, e.probeUnchanged(e.current, next), func() {
 		if n := commitsOf(&e.CommandLine, command); n > 1 {
 			e.t.Errorf("the change took %d commits, want at most 1", n)
 		}
-		harness.Eventually(e.t, harness.DoneWithin, "the proxy has the change", e.agrees(next, next))
+		harness.Eventually(e.t, harness.DoneWithin, "the proxy has the change", e.probeUnchanged(next, next))
 	})
 
 	want = slices.Sorted(slices.Values(slices.Concat(want, e.others)))
@@ -258,7 +258,7 @@ func applyRandomConfigEdits(t *testing.T, program string, seed uint64, editsPerA
 	e.change(editedMesh{}, nil, func() { e.tf.run("destroy -auto-approve") })
 }
 
-func TestTerraformEditsAConfig(t *testing.T) {
+func TestTerraformAppliesEachConfigEditAtomically(t *testing.T) {
 	t.Parallel()
 	applyRandomConfigEdits(t, harness.Binary(t), 1, 2)
 }

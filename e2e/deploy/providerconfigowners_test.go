@@ -28,7 +28,7 @@ func (tf *terraform) otherState() *terraform {
 }
 
 // expectNoCommits checks that steps neither changes nor deletes a resource.
-func (m listMesh) leavesTheMeshAlone(steps func()) {
+func (m listMesh) expectNoCommits(steps func()) {
 	m.T.Helper()
 	if n := commitsOf(&m.CommandLine, steps); n != 0 {
 		m.T.Errorf("the configuration changed %d times, want no changes; history:\n%s", n, m.Run("history"))
@@ -73,7 +73,7 @@ func TestTerraformConfigDeletesOnlyWhatItOwns(t *testing.T) {
 	m.Run("delete", "service", "ci")
 	m.Run("apply", "-f", m.Write("ci.yaml", "{kind: Service, name: ci, groups: [b]}"))
 	tf.run("destroy -auto-approve", "Some resources stay in the mesh", "Policy/shop-admin, Route/shop", "Service/ci")
-	m.has("route/shop", "policy/shop-admin", "service/ci", "service/theirs")
+	m.requireResources("route/shop", "policy/shop-admin", "service/ci", "service/theirs")
 
 	t.Log("an import takes over a resource that differs, during the apply")
 	tf.write(configBlock("main", serviceDocument("theirs"), shop, forbid),
@@ -83,9 +83,9 @@ func TestTerraformConfigDeletesOnlyWhatItOwns(t *testing.T) {
 
 	tf.run("apply -auto-approve")
 	other.run("destroy -auto-approve")
-	m.has("route/shop", "policy/shop-admin", "service/ci", "service/theirs")
+	m.requireResources("route/shop", "policy/shop-admin", "service/ci", "service/theirs")
 	tf.run("destroy -auto-approve")
-	m.has("service/ci")
+	m.requireResources("service/ci")
 }
 
 func TestTerraformConfigKeepsItsResourcesWhenReplaced(t *testing.T) {
@@ -97,7 +97,7 @@ func TestTerraformConfigKeepsItsResourcesWhenReplaced(t *testing.T) {
 
 	tf.run("apply -auto-approve")
 
-	m.leavesTheMeshAlone(func() {
+	m.expectNoCommits(func() {
 		tf.warnsOnlyOfAccess("apply -auto-approve -replace=iapmesh_config.main", "1 added, 0 changed, 1 destroyed")
 
 		tf.write(strings.Replace(main, "documents", "lifecycle { create_before_destroy = true }\ndocuments", 1))
@@ -114,10 +114,10 @@ func TestTerraformConfigKeepsItsResourcesWhenReplaced(t *testing.T) {
 	tf.run("taint iapmesh_config.main")
 	tf.write(configBlock("main", shop, forbid, serviceDocument("ci")))
 	tf.run("apply -auto-approve", "1 added, 0 changed, 1 destroyed")
-	m.has("route/shop", "policy/shop-admin", "service/ci")
+	m.requireResources("route/shop", "policy/shop-admin", "service/ci")
 
 	t.Log("documents move to another iapmesh_config in two applies")
-	m.leavesTheMeshAlone(func() {
+	m.expectNoCommits(func() {
 		moved := []string{configBlock("main", serviceDocument("ci")), configBlock("shop", shop, forbid)}
 		tf.write(moved...)
 		tf.refuses("apply -auto-approve", "deletes what another one keeps", "add them to the new iapmesh_config")
@@ -127,7 +127,7 @@ func TestTerraformConfigKeepsItsResourcesWhenReplaced(t *testing.T) {
 	})
 
 	tf.run("destroy -auto-approve")
-	m.has()
+	m.requireResources()
 }
 
 func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
@@ -160,7 +160,7 @@ func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
 	harness.WriteFile(t, state, before)
 	tf.write(configBlock("main", serviceDocument("b"), serviceDocument("d")))
 	tf.run("apply -auto-approve", `- "Service/c"`)
-	m.has("service/b", "service/d")
+	m.requireResources("service/b", "service/d")
 
 	t.Log("Terraform is interrupted before it saves the creation to its state")
 	must.Do(t, os.Remove(state))
@@ -171,7 +171,7 @@ func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
 	tf.refuses("plan", "terraform import ADDRESS main")
 	tf.run("import iapmesh_config.main main")
 	tf.run("apply -auto-approve", `- "Service/d"`)
-	m.has("service/b")
+	m.requireResources("service/b")
 }
 
 // TestReleaseConfigTracksUnconfirmedCreate freezes the leader after it has committed a creation, and waits
@@ -195,7 +195,7 @@ func TestReleaseConfigTracksUnconfirmedCreate(t *testing.T) {
 
 	m.tf.write(configBlock("main", serviceDocument("b"), serviceDocument("c")))
 	m.tf.run("apply -auto-approve")
-	m.has("service/b", "service/c")
+	m.requireResources("service/b", "service/c")
 }
 
 // profileThroughRelay returns a profile whose connections pass through a relay. The relay calls cut before
@@ -295,7 +295,7 @@ func migrateToConfig(t *testing.T, g guardedPaths, old *terraform) {
 	holdsThroughout(t, serves, func() {
 		tf.write(config)
 		out, _ := tf.try("plan") // an error or a warning, depending on what Terraform plans first
-		tf.says("plan", out, []string{"removed block with destroy = false"})
+		tf.checkOutput("plan", out, []string{"removed block with destroy = false"})
 
 		tf.write(config, removed)
 		if n := commitsOf(&g.CommandLine, func() {

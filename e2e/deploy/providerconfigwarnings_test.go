@@ -35,7 +35,7 @@ func TestTerraformConfigWarnsOfEmptiedArguments(t *testing.T) {
 
 	write(documents, files("wiki.yaml"))
 	tf.run("apply -auto-approve")
-	m.has("route/wiki", "policy/wiki-admin")
+	m.requireResources("route/wiki", "policy/wiki-admin")
 
 	t.Log("the plan names the argument that has lost its documents")
 	for _, arguments := range [][]string{
@@ -59,7 +59,7 @@ func TestTerraformConfigWarnsOfEmptiedArguments(t *testing.T) {
 	t.Log("the documented way to delete everything causes no warning")
 	write("documents = []")
 	tf.saysNothingOf("apply -auto-approve", noDocuments)
-	m.has()
+	m.requireResources()
 }
 
 func TestTerraformConfigWarnsOncePerCommand(t *testing.T) {
@@ -95,7 +95,7 @@ func TestTerraformConfigWarnsOncePerCommand(t *testing.T) {
 
 // TestReleaseConfigErrorSuggestsRepairForStoppedMesh runs the repair command that the provider's error
 // suggests. That error takes a minute to appear, so the test is not part of `make e2e`.
-func TestReleaseConfigNamesTheRepairOfAStoppedMesh(t *testing.T) {
+func TestReleaseConfigErrorSuggestsRepairForStoppedMesh(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform")
 	m := newListMesh(t, harness.Binary(t))

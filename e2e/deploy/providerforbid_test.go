@@ -24,7 +24,7 @@ func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 	ana.SignsIn(region, g.Hosts.Echo)
 	g.Run("delete", "route", "echo")
 
-	served := func(want bool) {
+	awaitServed := func(want bool) {
 		t.Helper()
 		harness.Eventually(t, harness.DoneWithin, fmt.Sprint("the route serves Ana: ", want), func() error {
 			if a, err := ana.Tries(region, g.Hosts.Echo, "/"); err != nil || (a.Status == http.StatusOK) != want {
@@ -33,7 +33,7 @@ func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 			return nil
 		})
 	}
-	served(false)
+	awaitServed(false)
 
 	ctx, stop := context.WithCancel(t.Context())
 	statuses := make(chan map[int]int)
@@ -62,25 +62,25 @@ func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 
 	tf.write(strings.Replace(example, ".handbook.name}", ".handbook.name}x", 1))
 	tf.refuses("apply -auto-approve", "The leader would reject the change to Policy/handbook-admin-mfa")
-	served(false)
+	awaitServed(false)
 
 	tf.write(example)
 	tf.saysNothingOf("apply -auto-approve", "Warning")
-	served(true)
+	awaitServed(true)
 
 	// Another application takes over the same Terraform addresses, as happens when the elements of a count
 	// list shift.
 	tf.write(strings.NewReplacer(`= "handbook`, `= "other`, g.Hosts.Echo, "other.localhost",
 		`"/admin"`, `"/settings"`).Replace(example))
 	tf.run("apply -auto-approve")
-	served(false)
+	awaitServed(false)
 
 	tf.write(example)
 	tf.run("apply -auto-approve")
-	served(true)
+	awaitServed(true)
 
 	tf.saysNothingOf("destroy -auto-approve", "Warning")
-	served(false)
+	awaitServed(false)
 }
 
 func TestTerraformValidPlanHasNoWarnings(t *testing.T) {

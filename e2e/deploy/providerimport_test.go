@@ -86,7 +86,7 @@ func TestTerraformTakesOwnershipOfImportOnApply(t *testing.T) {
 	}
 }
 
-func TestTerraformImportOfReleasePlansNoChanges(t *testing.T) {
+func TestTerraformPlansNoChangesAfterImportByOlderProvider(t *testing.T) {
 	t.Parallel()
 	// Later releases record the owner of an imported resource themselves.
 	releases := map[string]func(*testing.T) string{

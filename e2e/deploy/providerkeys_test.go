@@ -102,7 +102,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	harness.WriteFile(t, filepath.Join(tf.dir, "keys.tf"), keysOfTerraform)
 	tf.secrets = []string{shop, "iapk_"} // the prefix of every provisioning key
 
-	hand := func(version int) (file string) {
+	supplyNewKey := func(version int) (file string) {
 		file = filepath.Join(m.Dir, fmt.Sprintf("%d.key", version))
 		m.Run("key", "generate", "--key-out", file)
 		secret, err := os.ReadFile(file)
@@ -115,7 +115,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 
 	// A node joins with a key that was supplied to Terraform. The node then generates and stores another key
 	// as that key's rotator.
-	first := hand(1)
+	first := supplyNewKey(1)
 	tf.run("init")
 	tf.run("plan -out=first.plan")
 	tf.run("apply first.plan", "4 added", "https://billing.example.com/.well-known/iapmesh/jwks.json", "eu-west-1")
@@ -167,7 +167,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	tf.run("plan -detailed-exitcode", "No changes")
 
 	// A new key replaces the old one, even if the old key has expired or was revoked.
-	hand(2)
+	supplyNewKey(2)
 	tf.env = append(tf.env, "TF_VAR_short_version=2", "TF_VAR_short_ttl=1h")
 	tf.run("apply -auto-approve", "0 added, 2 changed")
 	if keys := m.Run("get", "keys"); !regexp.MustCompile(`\bshort\b.* active +proxy\(private\)`).MatchString(keys) {
@@ -176,7 +176,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 
 	m.Run("key", "revoke", "handed-over", "--cascade", "keep", "--reason", "in a build log")
 	tf.run("plan -detailed-exitcode", "No changes", "was revoked by", "(in a build log)", "increment key_wo_version")
-	hand(3)
+	supplyNewKey(3)
 	tf.run("apply -auto-approve", "0 added, 1 changed")
 
 	keys := filepath.Join(tf.dir, "keys.tf")
@@ -204,7 +204,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 
 // checkNoSecretsLeaked checks that no secret appears in Terraform's output, its state files or its saved
 // plans.
-func (tf *terraform) keepsNoSecret(command, out string) {
+func (tf *terraform) checkNoSecretsLeaked(command, out string) {
 	tf.t.Helper()
 	texts := map[string]string{"the output": out}
 	files, err := os.ReadDir(tf.dir)

@@ -67,7 +67,7 @@ func TestTerraformWarnsOfNodesWithOldKeyScope(t *testing.T) {
 	tf.saysNothingOf("plan -detailed-exitcode", heading)
 }
 
-func TestTerraformExplainsCreateBeforeDestroyOfAKey(t *testing.T) {
+func TestTerraformExplainsCreateBeforeDestroyErrorForKey(t *testing.T) {
 	t.Parallel()
 	m, _ := newRotatorMesh(t)
 	const user = `resource "terraform_data" "machines" {
@@ -85,7 +85,7 @@ func TestTerraformExplainsCreateBeforeDestroyOfAKey(t *testing.T) {
 	m.tf.run("plan -detailed-exitcode", "No changes")
 }
 
-func TestTerraformGeneratesAValidKeyWithARotator(t *testing.T) {
+func TestTerraformGeneratesValidConfigForImportedRotatedKey(t *testing.T) {
 	t.Parallel()
 	m, _ := newRotatorMesh(t)
 	m.tf.write(edgeKey())

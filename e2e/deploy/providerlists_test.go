@@ -148,7 +148,7 @@ func newListMesh(t *testing.T, program string) listMesh {
 
 // requireMatches checks, without using Terraform, that the mesh has exactly the resources that the blocks
 // define for apps.
-func (m listMesh) equals(blocks []listBlock, apps ...string) {
+func (m listMesh) requireMatches(blocks []listBlock, apps ...string) {
 	m.T.Helper()
 	inForce, want := m.Run("get", "all", "-o", "json"), []string{"settings/mesh"}
 	for _, b := range blocks {
@@ -192,7 +192,7 @@ func (m listMesh) hasSecretsAndKeys(apps ...string) {
 	}
 }
 
-func TestTerraformEditsACountList(t *testing.T) {
+func TestTerraformAppliesEditsToCountList(t *testing.T) {
 	t.Parallel()
 	m, blocks := newListMesh(t, harness.Binary(t)), routesWithPolicies()
 	m.tf = m.tf.withFastStartup()
@@ -200,7 +200,7 @@ func TestTerraformEditsACountList(t *testing.T) {
 	for _, apps := range [][]string{{"legacy", "payroll", "wiki"}, {"payroll", "wiki"}, {"new", "wiki", "payroll"}} {
 		m.tf.writeLists(blocks, apps...)
 		m.tf.saysNothingOf("apply -auto-approve -parallelism=1", "would reject")
-		m.equals(blocks, apps...)
+		m.requireMatches(blocks, apps...)
 	}
 
 	// A typo in the policies interrupts an edit. Terraform must not forget the route that it could not delete.
@@ -211,7 +211,7 @@ func TestTerraformEditsACountList(t *testing.T) {
 
 	m.tf.writeLists(blocks, "wiki", "payroll")
 	m.tf.run("apply -auto-approve", "The rename of Route/new-named is incomplete")
-	m.equals(blocks, "wiki", "payroll")
+	m.requireMatches(blocks, "wiki", "payroll")
 	m.tf.run("plan -detailed-exitcode", "No changes")
 }
 
@@ -303,7 +303,7 @@ func applyRandomEdits(t *testing.T, program string, seed uint64) {
 		}
 
 		m.deleteSecretsLeftBy(failedApplies, apps)
-		m.equals(blocks, apps...)
+		m.requireMatches(blocks, apps...)
 		m.hasSecretsAndKeys(apps...)
 		m.tf.run("plan -detailed-exitcode", "No changes")
 	}
@@ -335,6 +335,6 @@ func applyRandomEdits(t *testing.T, program string, seed uint64) {
 	apply(1)
 
 	m.tf.saysNothingOf("destroy -auto-approve", "would reject")
-	m.equals(blocks)
+	m.requireMatches(blocks)
 	m.hasSecretsAndKeys()
 }

@@ -107,7 +107,7 @@ func TestTerraformWithCILogin(t *testing.T) {
 
 	m.Run("revoke", "user", "service/apply", "--wait")
 	failsAtOnce("it was revoked")
-	expire(job.Profile)
+	expireProfile(job.Profile)
 	failsAtOnce("the session of service/apply expired at")
 }
 
@@ -136,7 +136,7 @@ func startConsoleNodeOf(t *testing.T, program string) (*harness.MixedMesh, strin
 
 // expireProfile backdates a profile's certificate, so that the test need not wait the hour that a Service's
 // session lasts. The signature does not matter: a client must notice the expiry before it connects.
-func expire(file string) {
+func expireProfile(file string) {
 	p := must.Get(profile.Load(file))
 	own := must.Get(p.Credential())
 	leaf := own.Leaf

@@ -121,7 +121,7 @@ resource "iapmesh_route" "git" {
 }
 `
 
-func TestTerraformUsernames(t *testing.T) {
+func TestTerraformAppliesUsernameClaimSettings(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMesh(t)
 	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile))
@@ -139,7 +139,7 @@ func TestTerraformUsernames(t *testing.T) {
 
 // TestTerraformNestedAttributesPlanNoSpuriousChanges writes nested attributes in many ways, and checks that
 // the plan shows only real changes.
-func TestTerraformNestedAttributes(t *testing.T) {
+func TestTerraformNestedAttributesPlanNoSpuriousChanges(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMesh(t)
 	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile))
@@ -194,7 +194,7 @@ func TestTerraformNestedAttributes(t *testing.T) {
 
 // TestTerraformUpgradesNestedAttributesFromV02 starts from a state and a mesh that release 0.2 wrote. In
 // that release's provider, nested attributes had static types.
-func TestTerraformNestedAttributesFromV02(t *testing.T) {
+func TestTerraformUpgradesNestedAttributesFromV02(t *testing.T) {
 	t.Parallel()
 	program := harness.Release02(t)
 	m := harness.StartMeshOf(t, program)

@@ -16,19 +16,19 @@ import (
 
 // failedDeletionFixture is for tests in which Terraform fails to delete a resource. Its routes are paths on
 // the echo application's host, and allow Ana's requests unless a policy forbids them.
-type failedDeletions struct {
+type failedDeletionFixture struct {
 	guardedPaths
-	gets func(status int, paths ...string) // waits until Ana's requests to all paths get this status
+	awaitStatus func(status int, paths ...string) // waits until Ana's requests to all paths get this status
 }
 
-func newFailedDeletions(t *testing.T) failedDeletions {
+func newFailedDeletionFixture(t *testing.T) failedDeletionFixture {
 	t.Helper()
 	g := newGuardedPaths(t, harness.StartMesh(t))
 	g.tf = g.tf.withFastStartup()
 	ana, region := g.Person("ana"), g.In("eu-west")
 	ana.SignsIn(region, g.Hosts.Echo)
 
-	return failedDeletions{g, func(status int, paths ...string) {
+	return failedDeletionFixture{g, func(status int, paths ...string) {
 		t.Helper()
 		harness.Eventually(t, harness.DoneWithin, fmt.Sprint("Ana gets ", status), func() error {
 			for _, path := range paths {
@@ -41,7 +41,7 @@ func newFailedDeletions(t *testing.T) failedDeletions {
 	}}
 }
 
-func (f failedDeletions) app(name string, lines ...string) string {
+func (f failedDeletionFixture) app(name string, lines ...string) string {
 	return f.route(name, name, "/"+name, append(lines, `allow = [{ authenticated = true }]`)...)
 }
 
@@ -55,7 +55,7 @@ func policyBlock(name, cedar string, lines ...string) string {
 	return block("policy", name, append(lines, fmt.Sprintf("name = %q\ncedar = <<-EOT\n%sEOT", name, cedar))...)
 }
 
-func (f failedDeletions) applyFile(text string) {
+func (f failedDeletionFixture) applyFile(text string) {
 	f.T.Helper()
 	file := filepath.Join(f.Dir, "outside.yaml")
 	harness.WriteFile(f.T, file, text)
@@ -63,7 +63,7 @@ func (f failedDeletions) applyFile(text string) {
 }
 
 // pin makes the deletion of the routes fail, by creating a policy outside Terraform that references them.
-func (f failedDeletions) pin(routes ...string) (unpin func()) {
+func (f failedDeletionFixture) pin(routes ...string) (unpin func()) {
 	f.T.Helper()
 	var cedar string
 	for _, route := range routes {
@@ -75,10 +75,10 @@ func (f failedDeletions) pin(routes ...string) (unpin func()) {
 
 // fails runs a Terraform command that must fail, and returns the last `iapmesh apply --delete` command that
 // its output recommends.
-func (f failedDeletions) fails(command string, want ...string) string {
+func (f failedDeletionFixture) fails(command string, want ...string) string {
 	f.T.Helper()
 	out, err := f.tf.try(strings.Fields(command)...)
-	f.tf.says(command, out, want)
+	f.tf.checkOutput(command, out, want)
 
 	printed := regexp.MustCompile(`iapmesh apply( --delete \S+)+`).FindAllString(out, -1)
 	if err == nil || len(printed) == 0 || strings.Contains(out, "ACCESS MAY BE OPEN") {
@@ -88,7 +88,7 @@ func (f failedDeletions) fails(command string, want ...string) string {
 	return printed[len(printed)-1]
 }
 
-func (f failedDeletions) shell(command string) {
+func (f failedDeletionFixture) shell(command string) {
 	f.T.Helper()
 	cmd := exec.CommandContext(f.T.Context(), "sh", "-c", `iapmesh() { "$0" "$@"; }; `+command, harness.Binary(f.T))
 	cmd.Env = f.tf.env
@@ -97,7 +97,7 @@ func (f failedDeletions) shell(command string) {
 	}
 }
 
-func (f failedDeletions) lacks(names ...string) {
+func (f failedDeletionFixture) checkDeleted(names ...string) {
 	f.T.Helper()
 	all := strings.ToLower(f.Run("get", "all", "-o", "name")) + "\n"
 	for _, name := range names {
@@ -109,7 +109,7 @@ func (f failedDeletions) lacks(names ...string) {
 
 func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 	t.Parallel()
-	f := newFailedDeletions(t)
+	f := newFailedDeletionFixture(t)
 	tf := f.tf
 
 	write := func(zones, zoneOfPay string, more ...string) {
@@ -123,7 +123,7 @@ func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 	write(`["eng", "money"]`, "money",
 		policyBlock("unrelated", forbidStatement("unrelated", `== Route::"echo"`, inAdminPath)))
 	tf.run("apply -auto-approve")
-	f.gets(http.StatusForbidden, "/pay/admin", "/admin")
+	f.awaitStatus(http.StatusForbidden, "/pay/admin", "/admin")
 
 	// Terraform tries to delete the zone before it moves the route, and fails. The second apply must report
 	// the restored policy too, although that apply did not delete it.
@@ -131,8 +131,8 @@ func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 	for range 2 {
 		f.fails("apply -auto-approve", "Zone/money is still in use", "has restored Policy/money-admin.",
 			"iapmesh apply --delete zone/money --delete policy/money-admin")
-		f.gets(http.StatusOK, "/pay", "/admin")
-		f.gets(http.StatusForbidden, "/pay/admin")
+		f.awaitStatus(http.StatusOK, "/pay", "/admin")
+		f.awaitStatus(http.StatusForbidden, "/pay/admin")
 	}
 
 	// Terraform adopts the restored policy when its block is added back.
@@ -144,7 +144,7 @@ func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 	f.applyFile(strings.Replace(f.Run("get", "route", "pay", "-o", "yaml"), "zone: money", "zone: eng", 1))
 	f.shell(command)
 	tf.run("plan -detailed-exitcode", "No changes")
-	f.gets(http.StatusForbidden, "/pay/admin")
+	f.awaitStatus(http.StatusForbidden, "/pay/admin")
 	tf.run("destroy -auto-approve")
 
 	// A destroy right after the failure deletes the restored policy with its zone.
@@ -154,29 +154,29 @@ func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 	f.fails("apply -auto-approve")
 	tf.run("destroy -auto-approve", "Policy/money-admin was restored after a failed deletion",
 		"One atomic change deleted Zone/money, Policy/money-admin")
-	f.lacks("zone/money", "zone/eng", "policy/money-admin", "policy/eng-admin", "route/pay")
+	f.checkDeleted("zone/money", "zone/eng", "policy/money-admin", "policy/eng-admin", "route/pay")
 }
 
 func TestTerraformRestoresRouteForbidPolicies(t *testing.T) {
 	t.Parallel()
-	f := newFailedDeletions(t)
+	f := newFailedDeletionFixture(t)
 	tf := f.tf
 
-	on := func(route string) string {
+	forbidAdminOn := func(route string) string {
 		return forbidStatement(route, `== Route::"${iapmesh_route.`+route+`.name}"`, inAdminPath)
 	}
 
 	t.Log("the deletions of two routes that share a policy fail concurrently")
-	tf.write(f.app("a"), f.app("b"), policyBlock("both", on("a")+on("b")))
+	tf.write(f.app("a"), f.app("b"), policyBlock("both", forbidAdminOn("a")+forbidAdminOn("b")))
 	tf.run("apply -auto-approve")
 	unpin := f.pin("a", "b")
 	command := f.fails("destroy -auto-approve", "--delete route/a --delete route/b --delete policy/both",
 		"--delete route/b --delete route/a --delete policy/both")
-	f.gets(http.StatusForbidden, "/a/admin", "/b/admin")
+	f.awaitStatus(http.StatusForbidden, "/a/admin", "/b/admin")
 	unpin()
 	f.shell(command)
 	tf.run("destroy -auto-approve")
-	f.lacks("route/a", "route/b", "policy/both")
+	f.checkDeleted("route/a", "route/b", "policy/both")
 
 	t.Log("the policy also names a route and a Service that are deleted, and has a permit")
 	tf.write(f.app("a"), f.app("b"), f.route("c", "c", "/c", onlyFinance), block("service", "s", `name = "job"`),
@@ -186,22 +186,22 @@ func TestTerraformRestoresRouteForbidPolicies(t *testing.T) {
 			`@id("permit") permit (principal in Group::"dev/engineering", action, resource == Route::"c");`+"\n",
 			"depends_on = [iapmesh_route.a, iapmesh_route.b, iapmesh_route.c, iapmesh_service.s]"))
 	tf.run("apply -auto-approve")
-	f.gets(http.StatusOK, "/c")
+	f.awaitStatus(http.StatusOK, "/c")
 	unpin = f.pin("b")
 	tf.write(f.route("c", "c", "/c", onlyFinance))
 	f.fails("apply -auto-approve", "Policy/mixed was restored in a different form",
 		"iapmesh apply --delete route/b --delete policy/mixed")
-	f.gets(http.StatusForbidden, "/b/admin", "/c")
-	f.gets(http.StatusOK, "/b", "/admin")
+	f.awaitStatus(http.StatusForbidden, "/b/admin", "/c")
+	f.awaitStatus(http.StatusOK, "/b", "/admin")
 	unpin()
 	tf.run("apply -auto-approve", "One atomic change deleted Route/b, Policy/mixed")
 
 	t.Log("a replacement deletes the route, and the policy is replaced with it")
-	tf.write(f.app("a"), policyBlock("a", on("a")))
+	tf.write(f.app("a"), policyBlock("a", forbidAdminOn("a")))
 	tf.run("apply -auto-approve")
 	unpin = f.pin("a")
 	f.fails("apply -auto-approve -replace=iapmesh_route.a -replace=iapmesh_policy.a", "has restored Policy/a.")
-	f.gets(http.StatusForbidden, "/a/admin")
+	f.awaitStatus(http.StatusForbidden, "/a/admin")
 	tf.run("apply -auto-approve", "1 added, 0 changed, 0 destroyed")
 	unpin()
 
@@ -210,16 +210,16 @@ func TestTerraformRestoresRouteForbidPolicies(t *testing.T) {
 	tf.write(f.app("b"), strings.Replace(policyBlock("a", forbidStatement("a", `== Route::"b"`, inAdminPath),
 		"depends_on = [iapmesh_route.b]"), `"a" {`, `"new" {`, 1))
 	command = f.fails("apply -auto-approve", "has restored Policy/a-restored-")
-	f.gets(http.StatusForbidden, "/a/admin", "/b/admin")
+	f.awaitStatus(http.StatusForbidden, "/a/admin", "/b/admin")
 	unpin()
 	f.shell(command)
 	tf.run("destroy -auto-approve")
-	f.lacks("route/a", "route/b", "policy/a")
+	f.checkDeleted("route/a", "route/b", "policy/a")
 }
 
 func TestTerraformRestoresForbidPolicyDeletedAfterFailure(t *testing.T) {
 	t.Parallel()
-	f := newFailedDeletions(t)
+	f := newFailedDeletionFixture(t)
 
 	// The deletions of the route and of the policy "late" have no dependency, so a provisioner delays the
 	// policy's deletion until the route's deletion has failed. It detects that moment by waiting until the
@@ -240,12 +240,12 @@ func TestTerraformRestoresForbidPolicyDeletedAfterFailure(t *testing.T) {
 
 	f.fails("destroy -auto-approve", "Policy/late was restored", "Its forbids also protect Route/",
 		"--delete route/a --delete policy/early --delete policy/late")
-	f.gets(http.StatusForbidden, "/a/admin", "/a/late")
+	f.awaitStatus(http.StatusForbidden, "/a/admin", "/a/late")
 }
 
 func TestTerraformReportsFailedForbidPolicyRestore(t *testing.T) {
 	t.Parallel()
-	f := newFailedDeletions(t)
+	f := newFailedDeletionFixture(t)
 
 	cedar := forbidStatement("admin", `== Route::"a"`, inAdminPath) +
 		`@id("permit") permit (principal in Group::"dev/finance", action, resource == Route::"a");` + "\n"

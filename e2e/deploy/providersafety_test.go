@@ -181,7 +181,7 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 	}
 }
 
-func TestTerraformDoesNotReuseANameWhoseRulesHaveMoved(t *testing.T) {
+func TestTerraformRefusesToReuseRenamedRouteNameInSameApply(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMesh(t))
 	const everybody = `allow = [{ authenticated = true }]`
@@ -253,7 +253,7 @@ func TestTerraformAddressChangeKeepsResources(t *testing.T) {
 	g.hasParts(0)
 }
 
-func TestTerraformOwnershipWithReleasedState(t *testing.T) {
+func TestTerraformStateFromOlderReleaseRespectsNewOwner(t *testing.T) {
 	t.Parallel()
 	withReleases(t, releasedStateRespectsNewOwner)
 }
@@ -272,7 +272,7 @@ func releasedStateRespectsNewOwner(t *testing.T, program string) {
 	g.hasParts(1)
 }
 
-func TestTerraformWithReleasedLeader(t *testing.T) {
+func TestTerraformAddressChangeKeepsRoutesWithReleasedLeader(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMeshOf(t, harness.Released(t)))
 
@@ -284,7 +284,7 @@ func TestTerraformWithReleasedLeader(t *testing.T) {
 	g.tf.run("plan -detailed-exitcode", "No changes")
 }
 
-func TestTerraformWithV04Leader(t *testing.T) {
+func TestTerraformWarnsThatV04LeaderCannotRecordOwners(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMeshOf(t, harness.Release04(t)))
 	tf := g.tf
@@ -345,5 +345,5 @@ func TestTerraformPlanShowsTheDryRun(t *testing.T) {
 		t.Errorf("plan without a profile: got error %v and %d warnings, want success with 1 warning:\n%s",
 			err, warnings, out)
 	}
-	fresh.says("plan", out, []string{"3 to add", "expected if this run creates the mesh", "not-yet.json does not"})
+	fresh.checkOutput("plan", out, []string{"3 to add", "expected if this run creates the mesh", "not-yet.json does not"})
 }

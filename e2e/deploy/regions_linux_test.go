@@ -49,7 +49,7 @@ func TestInstalledMeshSurvivesLossOfAnyMachine(t *testing.T) {
 	g.survivesLossOf(first, second)
 	second.follows(verify[1])
 	g.opensConsoleAt(second)
-	second.writesOff(first)
+	second.removeLostNode(first)
 	g.replacesFirstMachine(second)
 
 	g.addsRegion(second)
@@ -62,7 +62,7 @@ const (
 
 // guideMesh is the mesh that docs/install.md builds.
 type guideMesh struct {
-	*newcomer
+	*installGuideUser
 	network  *hosts.Network
 	machines []*guideMachine
 }
@@ -71,10 +71,10 @@ func newGuideMesh(t *testing.T) *guideMesh {
 	t.Helper()
 	addresses := []string{"10.1.0.1", "10.2.0.1", "10.3.0.1"}
 	g := &guideMesh{
-		newcomer: &newcomer{t: t, dir: t.TempDir(), domain: "example.localhost"},
-		network:  runHosts(t, append(addresses, officeAddress, newRegionAddress, replacementAddress)...),
+		installGuideUser: &installGuideUser{t: t, dir: t.TempDir(), domain: "example.localhost"},
+		network:          runHosts(t, append(addresses, officeAddress, newRegionAddress, replacementAddress)...),
 	}
-	g.prepares(func() (net.Listener, error) { return g.network.Host(officeAddress).Listen(0) }, officeAddress)
+	g.prepareGuide(func() (net.Listener, error) { return g.network.Host(officeAddress).Listen(0) }, officeAddress)
 	must.Do(t, os.WriteFile(filepath.Join(g.dir, "iapmesh"), []byte(inOwnFolders), 0o755))
 
 	for i, address := range addresses {
@@ -84,7 +84,7 @@ func newGuideMesh(t *testing.T) *guideMesh {
 }
 
 func (g *guideMesh) newMachine(name, address string) *guideMachine {
-	m := &guideMachine{newcomer: g.newcomer, name: name, address: address, host: g.network.Host(address),
+	m := &guideMachine{installGuideUser: g.installGuideUser, name: name, address: address, host: g.network.Host(address),
 		home: g.t.TempDir()}
 	must.Do(g.t, harness.Exec("cp", filepath.Join(g.dir, "apps.crt"), filepath.Join(g.dir, "apps.key"), m.home))
 	return m
@@ -111,13 +111,13 @@ func (g *guideMesh) installsThreeNodes() {
 		g.t.Fatalf("node.yaml lost the user's own settings after setup --open:\n%s", first.nodeYAML())
 	}
 
-	for i, here := range []*strings.Replacer{
+	for i, fillIn := range []*strings.Replacer{
 		strings.NewReplacer("iapk_…", key, "10.2.0.1", ""), // an empty answer accepts the default: the address that the mesh sees
 		strings.NewReplacer("iapk_…", key, "10.2.0.1", "10.3.0.1", "us-east", "ap-south", "ctl-2", "ctl-3"),
 	} {
 		var answers []harness.Exchange
 		for _, row := range guideAnswer.FindAllStringSubmatch(section, -1) {
-			answers = append(answers, harness.Exchange{Prompt: row[1], Answer: here.Replace(row[2])})
+			answers = append(answers, harness.Exchange{Prompt: row[1], Answer: fillIn.Replace(row[2])})
 		}
 
 		m := g.machines[i+1]
@@ -151,12 +151,12 @@ func (g *guideMesh) removesSinglePointsOfFailure() {
 // signsInAt signs in with a new browser, for which DNS resolves both host names to the machine.
 func (g *guideMesh) signsInAt(m *guideMachine) {
 	g.t.Helper()
-	g.signsIn(g.browserAt(m), time.Now())
+	g.signInToApp(g.browserAt(m), time.Now())
 }
 
 func (g *guideMesh) opensConsoleAt(m *guideMachine) {
 	g.t.Helper()
-	g.opensConsole(g.browserAt(m), m.eventually("cat /etc/iapmesh/console.crt"))
+	g.signInToConsole(g.browserAt(m), m.eventually("cat /etc/iapmesh/console.crt"))
 }
 
 func (g *guideMesh) browserAt(m *guideMachine) dev.Config {
@@ -226,7 +226,7 @@ func (m *guideMachine) verifiesAuditWithout(lost *guideMachine, before *collect.
 
 // removeLostNode removes a permanently lost node and accepts that the end of its audit log is unknown, as
 // the runbooks describe.
-func (m *guideMachine) writesOff(lost *guideMachine) {
+func (m *guideMachine) removeLostNode(lost *guideMachine) {
 	m.eventually("iapmesh delete node " + lost.name + " --reason lost --accept-loss")
 
 	var proof collect.Proof

@@ -52,12 +52,12 @@ func TestRelease(t *testing.T) {
 		m.write("root/"+name+".deb", deb)
 	}
 
-	m.does("dpkg --install /root/previous.deb")
-	if got := m.does("systemctl is-active iapmesh || true"); got != "inactive" {
+	m.runShell("dpkg --install /root/previous.deb")
+	if got := m.runShell("systemctl is-active iapmesh || true"); got != "inactive" {
 		t.Errorf("state of the systemd unit before it is configured = %s, want inactive", got)
 	}
 
-	previous := m.does("iapmesh --version")
+	previous := m.runShell("iapmesh --version")
 	if !strings.HasPrefix(previous, "iapmesh version v") {
 		t.Errorf("iapmesh --version = %q, want the prefix \"iapmesh version v\"", previous)
 	}
@@ -71,41 +71,41 @@ func TestRelease(t *testing.T) {
 	}
 
 	m.write("etc/iapmesh/node.yaml", []byte(releasedNode))
-	m.does("chgrp iapmesh /etc/iapmesh/*.pem && chmod 640 /etc/iapmesh/*.pem")
-	m.does("cd /var/lib/iapmesh && HOME=/tmp runuser -u iapmesh -- iapmesh init --config /etc/iapmesh/node.yaml " +
+	m.runShell("chgrp iapmesh /etc/iapmesh/*.pem && chmod 640 /etc/iapmesh/*.pem")
+	m.runShell("cd /var/lib/iapmesh && HOME=/tmp runuser -u iapmesh -- iapmesh init --config /etc/iapmesh/node.yaml " +
 		"--trust-domain mesh.example.com --bootstrap-key-file /tmp/bootstrap.key --profile-out /tmp/admin.json")
 
-	m.does("systemctl enable --now iapmesh")
-	first := m.serves()
-	if got := m.does("stat -c %U /proc/" + first); got != "iapmesh" {
+	m.runShell("systemctl enable --now iapmesh")
+	first := m.awaitNodePID()
+	if got := m.runShell("stat -c %U /proc/" + first); got != "iapmesh" {
 		t.Errorf("the node runs as the user %s, want iapmesh", got)
 	}
 
-	stop := m.requests()
-	m.does("dpkg --install /root/next.deb")
-	if m.serves() == first || m.does("iapmesh --version") == previous {
+	stop := m.startRequests()
+	m.runShell("dpkg --install /root/next.deb")
+	if m.awaitNodePID() == first || m.runShell("iapmesh --version") == previous {
 		t.Error("the process ID or the version did not change after the upgrade, want the new binary to run")
 	}
 	stop()
 
 	head, err := exec.Command("git", "rev-parse", "HEAD").Output()
-	if got := m.does("iapmesh --version"); err != nil || !strings.HasSuffix(got+"\n", " commit "+string(head)) {
+	if got := m.runShell("iapmesh --version"); err != nil || !strings.HasSuffix(got+"\n", " commit "+string(head)) {
 		t.Errorf("iapmesh --version = %q, want it to end with the commit %s (git error: %v)", got, head, err)
 	}
-	if text := m.does("cat /etc/iapmesh/node.yaml"); text != strings.TrimSpace(releasedNode) {
+	if text := m.runShell("cat /etc/iapmesh/node.yaml"); text != strings.TrimSpace(releasedNode) {
 		t.Errorf("node.yaml after the upgrade = %q, want it unchanged", text)
 	}
 
-	m.does("dpkg --remove iapmesh")
-	if got := m.does("systemctl is-active iapmesh || true; ls -d /var/lib/iapmesh"); got != "inactive\n/var/lib/iapmesh" {
+	m.runShell("dpkg --remove iapmesh")
+	if got := m.runShell("systemctl is-active iapmesh || true; ls -d /var/lib/iapmesh"); got != "inactive\n/var/lib/iapmesh" {
 		t.Errorf("unit state and data directory after removal = %q, want inactive and /var/lib/iapmesh kept", got)
 	}
-	m.does("dpkg --purge iapmesh && [ ! -e /var/lib/iapmesh ]")
+	m.runShell("dpkg --purge iapmesh && [ ! -e /var/lib/iapmesh ]")
 }
 
 // TestReleaseImageRunsAsNonRootWithoutLocalCAs checks the image's user, which the chart also sets, and that
 // the image trusts no CA that is local to the build machine.
-func TestReleaseImage(t *testing.T) {
+func TestReleaseImageRunsAsNonRootWithoutLocalCAs(t *testing.T) {
 	harness.NeedsReleaseTools(t, "skopeo")
 	root, user := unpackImage(t)
 	if _, err := os.Stat(filepath.Join(root, "usr/bin/iapmesh")); err != nil || user != "65532:65532" {
@@ -214,7 +214,7 @@ func bootDebian(t *testing.T, archive string) *debian {
 }
 
 // runShell runs a shell command in the container, and returns its output.
-func (m *debian) does(command string) string {
+func (m *debian) runShell(command string) string {
 	m.t.Helper()
 	out, err := exec.Command("nsenter", "-t", m.init, "-a", "sh", "-ec", command).CombinedOutput()
 	if err != nil {
@@ -225,16 +225,16 @@ func (m *debian) does(command string) string {
 }
 
 // awaitNodePID waits until the node is ready, and returns its process ID.
-func (m *debian) serves() string {
+func (m *debian) awaitNodePID() string {
 	m.t.Helper()
-	m.does("for i in $(seq 60); do iapmesh status --profile /tmp/admin.json >/dev/null 2>&1 && exit; sleep 1; done; " +
+	m.runShell("for i in $(seq 60); do iapmesh status --profile /tmp/admin.json >/dev/null 2>&1 && exit; sleep 1; done; " +
 		"iapmesh status --profile /tmp/admin.json")
-	return m.does("systemctl show --property MainPID --value iapmesh")
+	return m.runShell("systemctl show --property MainPID --value iapmesh")
 }
 
 // startRequests sends requests to the node until the returned function is called. The client retries while
 // the connection is refused, and each request must get a response from the node within several seconds.
-func (m *debian) requests() (stop func()) {
+func (m *debian) startRequests() (stop func()) {
 	done, ended := make(chan struct{}), make(chan int)
 	go func() {
 		n := 0

@@ -52,7 +52,7 @@ func newCustomer(t *testing.T, previous, next signedRelease) *customer {
 
 	mux := c.registry()
 	mux.Handle("/", http.FileServer(http.Dir(c.served+"/repository")))
-	(&newcomer{t: t}).serves(listener, &tls.Config{Certificates: []tls.Certificate{leaf}}, mux)
+	(&installGuideUser{t: t}).startServer(listener, &tls.Config{Certificates: []tls.Certificate{leaf}}, mux)
 
 	c.write("etc/hosts", []byte("127.0.0.1 localhost "+strings.Join(names, " ")+"\n"))
 	c.write("etc/ssl/certs/ca-certificates.crt", authority.CertPEM())
@@ -109,7 +109,7 @@ func (c *customer) try(script string) (string, error) {
 	return strings.Join(strings.Fields(string(out)), " "), err
 }
 
-func (c *customer) sees(script, want string) {
+func (c *customer) expectOutput(script, want string) {
 	c.t.Helper()
 	if out, err := c.try(script); err != nil || !strings.Contains(out, want) {
 		c.t.Fatalf("script %q: got error %v and output %q, want success and output that contains %q",
@@ -125,7 +125,7 @@ func (c *customer) refuses(script, why string) {
 }
 
 // copyIn copies files from this machine to a path in the container.
-func (c *customer) gets(to string, files ...string) {
+func (c *customer) copyIn(to string, files ...string) {
 	c.t.Helper()
 	if err := harness.Exec("cp", append(append([]string{"-rL"}, files...), filepath.Join(c.root, to))...); err != nil {
 		c.t.Fatal(err)
@@ -134,21 +134,21 @@ func (c *customer) gets(to string, files ...string) {
 
 // checkInstalled checks that the installed binary is the given release's, that it runs, and that its
 // service is not enabled.
-func (c *customer) runs(r signedRelease) {
+func (c *customer) checkInstalled(r signedRelease) {
 	c.t.Helper()
 	if err := harness.Exec("cmp", c.root+"/usr/bin/iapmesh", r.dir+"/iapmesh-linux-amd64"); err != nil {
 		c.t.Errorf("the installed binary differs from the release's binary: %v", err)
 	}
-	c.sees("runuser -u iapmesh iapmesh version; systemctl is-enabled iapmesh || true", "disabled")
+	c.expectOutput("runuser -u iapmesh iapmesh version; systemctl is-enabled iapmesh || true", "disabled")
 }
 
 func (c *customer) verifiesChecksums() {
 	for _, name := range []string{"SHA256SUMS", "SHA256SUMS.sig", "iapmesh.asc", "iapmesh-linux-amd64"} {
-		c.gets("root", filepath.Join(c.served, name))
+		c.copyIn("root", filepath.Join(c.served, name))
 	}
 
 	commands := pageExample(c.t, installPage, "### Signed checksums", "sh")
-	c.sees(commands, "iapmesh-linux-amd64: OK")
+	c.expectOutput(commands, "iapmesh-linux-amd64: OK")
 
 	damage(c.t, c.root+"/root/iapmesh-linux-amd64")
 	c.refuses(commands, "iapmesh-linux-amd64: FAILED")
@@ -157,11 +157,11 @@ func (c *customer) verifiesChecksums() {
 
 func (c *customer) installsWithApt() {
 	commands := pageExample(c.t, installPage, "### apt", "sh")
-	c.sees("rm -f /etc/apt/sources.list /etc/apt/sources.list.d/* /etc/apt/apt.conf.d/*proxy*", "")
-	c.sees(strings.ReplaceAll(commands, "1.2.3", c.previous.packaged), "Setting up iapmesh")
-	c.runs(c.previous)
-	c.sees("apt-get update --error-on=any; apt-get upgrade -y", "1 upgraded")
-	c.runs(c.next)
+	c.expectOutput("rm -f /etc/apt/sources.list /etc/apt/sources.list.d/* /etc/apt/apt.conf.d/*proxy*", "")
+	c.expectOutput(strings.ReplaceAll(commands, "1.2.3", c.previous.packaged), "Setting up iapmesh")
+	c.checkInstalled(c.previous)
+	c.expectOutput("apt-get update --error-on=any; apt-get upgrade -y", "1 upgraded")
+	c.checkInstalled(c.next)
 
 	damage(c.t, c.served+"/repository/apt/pool/*")
 	c.refuses("apt-get clean; apt-get install -y --reinstall iapmesh", "Hash Sum mismatch")
@@ -171,12 +171,12 @@ func (c *customer) installsWithApt() {
 func (c *customer) installsWithDNF() {
 	commands := pageExample(c.t, installPage, "### dnf", "sh")
 	// Debian's dnf package creates neither the repository directory nor the releasever variable.
-	c.sees("mkdir -p /etc/yum.repos.d /etc/dnf/vars; echo 12 >/etc/dnf/vars/releasever", "")
-	c.sees(strings.ReplaceAll(commands, "1.2.3", c.previous.packaged), "Complete!")
-	c.runs(c.previous)
-	c.sees("dnf upgrade -y", "Upgraded:")
-	c.runs(c.next)
-	c.sees("dnf remove -y iapmesh; [ ! -e /usr/bin/iapmesh ]; ls -d /var/lib/iapmesh", "Removed:")
+	c.expectOutput("mkdir -p /etc/yum.repos.d /etc/dnf/vars; echo 12 >/etc/dnf/vars/releasever", "")
+	c.expectOutput(strings.ReplaceAll(commands, "1.2.3", c.previous.packaged), "Complete!")
+	c.checkInstalled(c.previous)
+	c.expectOutput("dnf upgrade -y", "Upgraded:")
+	c.checkInstalled(c.next)
+	c.expectOutput("dnf remove -y iapmesh; [ ! -e /usr/bin/iapmesh ]; ls -d /var/lib/iapmesh", "Removed:")
 
 	damage(c.t, c.served+"/repository/rpm/*.rpm")
 	c.refuses("dnf install -y iapmesh", "checksum doesn't match")
@@ -203,7 +203,7 @@ func tofuClient() providerClient {
 // installsProvider installs the provider by each method that its documentation describes, and checks each
 // time that the provider runs.
 func (c *customer) installsProvider(client providerClient) {
-	c.gets("usr/bin/client", client.program)
+	c.copyIn("usr/bin/client", client.program)
 	initialize := func(version, flags string) string {
 		return `cd "$(mktemp -d)"; cat >main.tf <<-END
 			terraform {
@@ -216,24 +216,24 @@ func (c *customer) installsProvider(client providerClient) {
 			client providers schema -json | grep -c '"iapmesh_route"'`
 	}
 
-	c.sees(initialize(c.next.semantic, ""), "signed, key ID") // from the registry
+	c.expectOutput(initialize(c.next.semantic, ""), "signed, key ID") // from the registry
 	damage(c.t, c.served+"/registry/*.sig")
 	c.refuses(initialize(c.next.semantic, ""), "error checking signature")
 
 	c.write("root/"+client.settings, []byte(pageExample(c.t, providerPage, "## Install", "hcl")))
-	c.gets("root/mirror", c.served+"/repository/terraform")
+	c.copyIn("root/mirror", c.served+"/repository/terraform")
 	for _, r := range []signedRelease{c.previous, c.next} {
-		c.sees(initialize(r.semantic, ""), "v"+r.semantic+" (verified checksum)")
+		c.expectOutput(initialize(r.semantic, ""), "v"+r.semantic+" (verified checksum)")
 	}
-	c.sees(initialize(c.next.semantic, "-plugin-dir /root/mirror"),
+	c.expectOutput(initialize(c.next.semantic, "-plugin-dir /root/mirror"),
 		"Installed iapmesh/iapmesh v"+c.next.semantic)
 	damage(c.t, c.served+"/repository/terraform/*/*/*/*.zip")
 	c.refuses(initialize(c.next.semantic, ""), "checksum")
 
-	c.sees("mkdir dist; rm "+client.settings, "")
-	c.gets("root/dist", c.served+"/terraform")
+	c.expectOutput("mkdir dist; rm "+client.settings, "")
+	c.copyIn("root/dist", c.served+"/terraform")
 	copies := pageExample(c.t, providerPage, "`make release`", "sh")
-	c.sees(copies+initialize(">= 0.3", ""), "(unauthenticated)")
+	c.expectOutput(copies+initialize(">= 0.3", ""), "(unauthenticated)")
 }
 
 // helmInstallsSigned installs the signed, packaged chart on a real Kubernetes API server, and checks that
@@ -247,7 +247,7 @@ func helmInstallsSigned(t *testing.T, previous, next signedRelease) {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	(&newcomer{t: t}).serves(listener, nil, http.FileServer(http.Dir(served)))
+	(&installGuideUser{t: t}).startServer(listener, nil, http.FileServer(http.Dir(served)))
 
 	commands := func(r signedRelease) string {
 		return strings.NewReplacer("https://packages.example.com", "http://"+listener.Addr().String(),

@@ -20,12 +20,12 @@ import (
 // but with its own directories and ports. The user cancels once with Ctrl-C, and then mistypes the client
 // ID. Without --console, setup must finish after the first ten answers, because existing scripts supply no
 // more.
-func TestSetupInATerminal(t *testing.T) {
+func TestInteractiveSetupFollowsInstallGuide(t *testing.T) {
 	t.Parallel()
 	proxy := harness.FreeAddress(t)
-	n := &newcomer{t: t, dir: t.TempDir(), domain: "example.localhost"}
+	n := &installGuideUser{t: t, dir: t.TempDir(), domain: "example.localhost"}
 	_, n.port, _ = net.SplitHostPort(proxy)
-	n.prepares(func() (net.Listener, error) { return net.Listen("tcp4", "127.0.0.1:0") }, "127.0.0.1")
+	n.prepareGuide(func() (net.Listener, error) { return net.Listen("tcp4", "127.0.0.1:0") }, "127.0.0.1")
 
 	iapmesh := func(args ...string) *exec.Cmd {
 		cmd := exec.Command(harness.Binary(t), args...)
@@ -64,7 +64,7 @@ func TestSetupInATerminal(t *testing.T) {
 	_, start, _ := strings.Cut(shown, "Start the node:  iapmesh ")
 	start, _, _ = strings.Cut(start, "\r")
 	harness.OpenTerminal(t, iapmesh(strings.Fields(start)...))
-	n.signsIn(dev.Config{}, began)
+	n.signInToApp(dev.Config{}, began)
 	harness.Eventually(t, time.Minute, "the audit log has a record of the user", func() error {
 		out, err := iapmesh("query", "audit").CombinedOutput()
 		if err != nil || !strings.Contains(string(out), n.user.Username) {

@@ -31,8 +31,8 @@ type signedRelease struct {
 func TestReleaseIsSigned(t *testing.T) {
 	harness.NeedsReleaseTools(t, "gpg", "gpgv", "apt-ftparchive", "rpmsign", "createrepo_c", "jq", "zip", "terraform")
 	p := newPublisher(t, pageExample(t, "CONTRIBUTING.md", "### Publishing", "sh"))
-	previous := p.signs(os.Getenv("IAPMESH_PREVIOUS"), "")
-	next := p.signs(os.Getenv("IAPMESH_RELEASE"), previous.dir+"/repository")
+	previous := p.signRelease(os.Getenv("IAPMESH_PREVIOUS"), "")
+	next := p.signRelease(os.Getenv("IAPMESH_RELEASE"), previous.dir+"/repository")
 
 	t.Run("the key only adds files", func(t *testing.T) {
 		got, _ := exec.Command("diff", "-rq", os.Getenv("IAPMESH_RELEASE"), next.dir).CombinedOutput()
@@ -44,7 +44,7 @@ func TestReleaseIsSigned(t *testing.T) {
 		}
 	})
 	t.Run("make signs only with a key", makeSignsOnlyWithAKey)
-	t.Run("refusals", func(t *testing.T) { (&publisher{t, p.home}).isRefused(previous) })
+	t.Run("refusals", func(t *testing.T) { (&publisher{t, p.home}).checkSigningRefusals(previous) })
 	t.Run("helm", func(t *testing.T) { helmInstallsSigned(t, previous, next) })
 
 	for name, test := range map[string]func(*customer){
@@ -87,7 +87,7 @@ func (p *publisher) try(release string, variables ...string) (dir, printed strin
 	return dir, string(out), err
 }
 
-func (p *publisher) signs(release, published string) signedRelease {
+func (p *publisher) signRelease(release, published string) signedRelease {
 	p.t.Helper()
 	dir, printed, err := p.try(release, "PUBLISHED="+published)
 	if err != nil {
@@ -105,7 +105,7 @@ func (p *publisher) signs(release, published string) signedRelease {
 		packaged: strings.Split(filepath.Base(debs[0]), "_")[1]}
 }
 
-func (p *publisher) isRefused(previous signedRelease) {
+func (p *publisher) checkSigningRefusals(previous signedRelease) {
 	const export = " sign never; gpg --export-secret-keys >signing-key.asc"
 	curve := newPublisher(p.t, "gpg --quick-generate-key curve ed25519"+export)
 	other := newPublisher(p.t, "gpg --quick-generate-key other rsa2048"+export)
@@ -136,7 +136,7 @@ func (p *publisher) isRefused(previous signedRelease) {
 
 	const added = "/apt/pool/added_1_amd64.deb"
 	harness.WriteFile(p.t, extended+added, "nobody has signed this")
-	next := p.signs(os.Getenv("IAPMESH_RELEASE"), extended)
+	next := p.signRelease(os.Getenv("IAPMESH_RELEASE"), extended)
 	if _, err := os.Stat(next.dir + "/repository" + added); err == nil {
 		p.t.Error("a foreign file that was added to the published repository is in the newly signed repository, want it left out")
 	}
@@ -164,7 +164,7 @@ func makeSignsOnlyWithAKey(t *testing.T) {
 
 // TestReleaseTagsResolveForGoAndTerraform creates the release tags in a clone. Go must then resolve a
 // release, and so must the source address in each Terraform module's README.
-func TestReleaseTags(t *testing.T) {
+func TestReleaseTagsResolveForGoAndTerraform(t *testing.T) {
 	harness.NeedsReleaseTools(t, "terraform")
 	source, err := filepath.Abs("..")
 	if err != nil {
@@ -181,21 +181,21 @@ func TestReleaseTags(t *testing.T) {
 		return strings.TrimSpace(string(out)), err
 	}
 
-	sees := func(script, want string) {
+	expectOutput := func(script, want string) {
 		t.Helper()
 		if got, err := try(script); err != nil || got != want {
 			t.Fatalf("script %q: got error %v and output:\n%s\nwant success and output:\n%s", script, err, got, want)
 		}
 	}
 
-	sees(`git config --global user.name maintainer; git config --global user.email maintainer@example.com
+	expectOutput(`git config --global user.name maintainer; git config --global user.email maintainer@example.com
 		git config --global safe.directory '*'; git config --global advice.detachedHead false
 		git config --global url."file://$HOME/iapmesh".insteadOf https://github.com/iapmesh/iapmesh
 		git clone -q --no-tags "$0" iapmesh; ln -s iapmesh iapmesh.git; cd iapmesh
 		echo "9.0.1 $(git rev-parse HEAD)" >>RELEASES
 		make -s tags >/dev/null; make -s tags; git rev-parse 'v0.3.0^{commit}'`,
 		"b32096188b48b48ff0153d622da5814e56bd7b49")
-	sees("go list -m github.com/iapmesh/iapmesh@v0.3", "github.com/iapmesh/iapmesh v0.3.0")
+	expectOutput("go list -m github.com/iapmesh/iapmesh@v0.3", "github.com/iapmesh/iapmesh v0.3.0")
 
 	readmes, _ := filepath.Glob("../deploy/terraform/modules/*/README.md")
 	if len(readmes) == 0 {
@@ -208,7 +208,7 @@ func TestReleaseTags(t *testing.T) {
 		if err != nil || !bytes.Contains(page, []byte(address+"v1.2.3")) {
 			t.Errorf("%s does not contain the module's source address %sv1.2.3 (read error: %v)", readme, address, err)
 		}
-		sees(`mkdir `+module+`; cd `+module+`; echo 'module "m" { source = "`+address+`v9.0.1" }' >main.tf
+		expectOutput(`mkdir `+module+`; cd `+module+`; echo 'module "m" { source = "`+address+`v9.0.1" }' >main.tf
 			terraform get >/dev/null; git -C .terraform/modules/m describe`, "v9.0.1")
 	}
 
@@ -219,7 +219,7 @@ func TestReleaseTags(t *testing.T) {
 	}
 }
 
-func TestReleaseWorkflows(t *testing.T) {
+func TestReleaseWorkflowsPassActionlint(t *testing.T) {
 	harness.NeedsReleaseTools(t)
 	workflows, err := filepath.Glob("../.github/workflows/*.yml")
 	if err != nil || len(workflows) == 0 {

@@ -155,7 +155,7 @@ func (s teams) requireRefusalsOnlyFor(caller, host string) {
 
 func (s teams) editWithCLI(owner, blog *ciRunner) {
 	const apply = "iapmesh apply -f blog.yaml --refuse-reverts --prune-applied --yes --wait"
-	quiet := func(script string, want ...string) {
+	runWithoutWarning := func(script string, want ...string) {
 		s.t.Helper()
 		if out := blog.shell(script, 0, want...); strings.Contains(out, "warning") || strings.Contains(out, "keeps") {
 			s.t.Errorf("%s: want no warning, and nothing about other resources:\n%s", script, out)
@@ -164,17 +164,17 @@ func (s teams) editWithCLI(owner, blog *ciRunner) {
 
 	s.t.Log("an editor manages the zone's routes with the CLI")
 	s.writeBlog("First", "a", "b", "c")
-	quiet("iapmesh diff -f blog.yaml", "+name: blog.a", "editors cannot list users")
-	quiet(apply, "Route/blog.a", "in force on")
-	quiet("iapmesh get routes", "a.blog.localhost", "reader", "unknown")
-	quiet("iapmesh describe route blog.a; iapmesh delete route blog.c --wait", "reader", "deleted Route/blog.c")
+	runWithoutWarning("iapmesh diff -f blog.yaml", "+name: blog.a", "editors cannot list users")
+	runWithoutWarning(apply, "Route/blog.a", "in force on")
+	runWithoutWarning("iapmesh get routes", "a.blog.localhost", "reader", "unknown")
+	runWithoutWarning("iapmesh describe route blog.a; iapmesh delete route blog.c --wait", "reader", "deleted Route/blog.c")
 	deletion := regexp.MustCompile(`(?m)^\d+\.\d+`).FindString(blog.shell("iapmesh history", 0, "service/blog"))
 	blog.shell("iapmesh undo "+deletion+" --yes --reason mistake", 0, "undoes revision")
 	blog.shell("iapmesh diff -f blog.yaml --strict", 1, "--strict requires the role viewer")
 	blog.shell("iapmesh apply -f blog.yaml --prune --yes", 1, "--prune requires the role owner")
 
 	s.writeBlog("First", "a", "c")
-	quiet(apply, "deletes 1 resource", "Route/blog.b")
+	runWithoutWarning(apply, "deletes 1 resource", "Route/blog.b")
 	owner.shell("sed s/First/Theirs/ blog.yaml | iapmesh apply -f - --reason urgent", 0)
 	blog.shell(apply, 1, "urgent", "--allow-revert")
 }

@@ -146,7 +146,7 @@ func (m machine) wantFields(t *testing.T, text string) {
 // In release 0.6, each top-level field of proxy_config or control_config replaced the module's own field.
 // Configurations that worked then must still produce the same user data, because different user data would
 // replace all proxies.
-func TestTerraformKeepsWorkingAWSConfigs(t *testing.T) {
+func TestTerraformKeepsUserDataOfV06AWSConfigs(t *testing.T) {
 	t.Parallel()
 	const (
 		required = `mesh = "0.0.0.0:7443", ops = "ADDRESS:9464"`

@@ -96,7 +96,7 @@ func newConsoleMachine(t *testing.T) consoleMachine {
 
 // runScript runs console.sh while the secret has the given value. A nil value means that the secret cannot
 // be read.
-func (m consoleMachine) fetches(value []byte, wantSuccess bool) {
+func (m consoleMachine) runScript(value []byte, wantSuccess bool) {
 	m.t.Helper()
 	secret := filepath.Join(m.t.TempDir(), "secret")
 	if value != nil {
@@ -115,7 +115,7 @@ func (m consoleMachine) fetches(value []byte, wantSuccess bool) {
 
 // checkCertificate checks that the certificate that a node would load is valid for host, and that no other
 // copy of the private key exists.
-func (m consoleMachine) serves(host string) {
+func (m consoleMachine) checkCertificate(host string) {
 	m.t.Helper()
 	key := filepath.Join(m.etc, "console.key")
 	pair, err := tls.LoadX509KeyPair(filepath.Join(m.etc, "console.crt"), key)
@@ -143,22 +143,22 @@ func TestConsoleScriptInstallsAndRenewsCertificate(t *testing.T) {
 	secondCert, secondKey := issue("second.example.com")
 
 	t.Log("the node can start while the secret is unavailable")
-	m.fetches(nil, false)
-	m.serves("console.invalid")
+	m.runScript(nil, false)
+	m.checkCertificate("console.invalid")
 
-	m.fetches(bytes.Join([][]byte{firstCert, authority.CertPEM(), firstKey}, nil), true)
-	m.serves("first.example.com")
+	m.runScript(bytes.Join([][]byte{firstCert, authority.CertPEM(), firstKey}, nil), true)
+	m.checkCertificate("first.example.com")
 
 	t.Log("a secret that is unavailable or unusable changes nothing")
 	for _, value := range [][]byte{nil, []byte("None"), secondCert, secondKey,
 		bytes.Join([][]byte{secondCert, firstKey}, nil),
 		bytes.Join([][]byte{authority.CertPEM(), secondCert, secondKey}, nil),
 	} {
-		m.fetches(value, false)
-		m.serves("first.example.com")
+		m.runScript(value, false)
+		m.checkCertificate("first.example.com")
 	}
 
 	t.Log("a renewed certificate replaces the old one")
-	m.fetches(bytes.Join([][]byte{secondKey, secondCert}, nil), true)
-	m.serves("second.example.com")
+	m.runScript(bytes.Join([][]byte{secondKey, secondCert}, nil), true)
+	m.checkCertificate("second.example.com")
 }

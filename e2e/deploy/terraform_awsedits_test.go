@@ -162,7 +162,7 @@ func awsEdits() []awsEdit {
 	}
 }
 
-func TestEveryAWSInputHasAnEdit(t *testing.T) {
+func TestAWSEditTableCoversEveryModuleInput(t *testing.T) {
 	t.Parallel()
 	var text string
 	for _, file := range must.Get(filepath.Glob("../deploy/terraform/modules/mesh/*.tf")) {
@@ -214,7 +214,7 @@ const fixedAWSNetwork = `locals {
 
 // TestAWSModuleWarnsOfOrRefusesRiskyEdits checks the warnings and errors of modules/mesh, which need no
 // provider. TestReleaseEditsAWSMesh checks the whole plan for the same edits.
-func TestAWSEditsWarn(t *testing.T) {
+func TestAWSModuleWarnsOfOrRefusesRiskyEdits(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "mesh")
 	tf.dir = t.TempDir()

@@ -61,7 +61,7 @@ func (a *motoAccount) applyEdit(t *testing.T, edit awsEdit, flags ...string) (aw
 }
 
 // requireEmptyPlan checks that another plan has no changes and no warnings, and returns that plan.
-func (a *motoAccount) settled(t *testing.T, edit awsEdit) awsPlan {
+func (a *motoAccount) requireEmptyPlan(t *testing.T, edit awsEdit) awsPlan {
 	t.Helper()
 	plan, found := a.plan(t, edit.override(), noRefresh)
 	found.want(t, "", "")
@@ -111,7 +111,7 @@ func (a *motoAccount) testUpgrade(t *testing.T) {
 		"DeleteSecret")
 
 	// The prefix lists alone must give the same access as the old rules, which the next edit deletes.
-	byPrefixList := a.settled(t, awsEdit{}).access(func(c awsChange) *awsValues {
+	byPrefixList := a.requireEmptyPlan(t, awsEdit{}).access(func(c awsChange) *awsValues {
 		if c.Change.After.CIDR != "" {
 			return nil
 		}

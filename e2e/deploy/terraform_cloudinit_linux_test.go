@@ -49,9 +49,9 @@ func TestReleaseJoinsByCloudInit(t *testing.T) {
 		terraform output -raw user_data >seed/user-data
 		echo '{instance-id: i-1, local-hostname: Web-1.example.com}' >seed/meta-data`)
 
-	var asked atomic.Int32
+	var keyRequests atomic.Int32
 	d.serve(d.office, 8200, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/key" && asked.Add(1) == 1 { // fail the first request, because a new machine's role may not work immediately
+		if r.URL.Path == "/key" && keyRequests.Add(1) == 1 { // fail the first request, because a new machine's role may not work immediately
 			w.WriteHeader(http.StatusForbidden)
 			return
 		}
@@ -70,11 +70,11 @@ func TestReleaseJoinsByCloudInit(t *testing.T) {
 		t.Fatalf("after cloud-init: errors = %q, node ready = %t; want no errors and a ready node",
 			result.V1.Errors, isReady(m))
 	}
-	if out := m.does("cloud-init schema --system 2>&1 || true"); !strings.Contains(out, "Valid cloud-config") {
+	if out := m.runShell("cloud-init schema --system 2>&1 || true"); !strings.Contains(out, "Valid cloud-config") {
 		t.Errorf("cloud-init schema check of the user data = %q, want \"Valid cloud-config\"", out)
 	}
 
-	m.does("if grep -rl 'iapk_[0-9A-Za-z]' /etc /root /tmp /var/log /var/lib/cloud /var/lib/iapmesh; then exit 1; fi")
+	m.runShell("if grep -rl 'iapk_[0-9A-Za-z]' /etc /root /tmp /var/log /var/lib/cloud /var/lib/iapmesh; then exit 1; fi")
 	d.balancerUses(m, true)
 	d.must(getsOK(users, "https://apps.example.com/"))
 	if got := d.does(`iapmesh status -o json | jq -r '.nodes[].node | select(.name == "web-1").addresses.mesh'`); got != "10.2.0.1:7444" {

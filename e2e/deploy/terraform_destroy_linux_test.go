@@ -130,7 +130,7 @@ func TestLocalModuleDestroysReleasedDeployment(t *testing.T) {
 // The module must delete every file that a node can create. The test uses the sample data directories of
 // the newest release, because they have files that a short-lived node lacks, such as snapshots and
 // archives.
-func TestLocalModuleKnowsAllNodeFiles(t *testing.T) {
+func TestLocalModuleDeletesAllNodeFiles(t *testing.T) {
 	t.Parallel()
 	samples := must.Get(filepath.Glob("../internal/release/migrate/testdata/*.zip"))
 	sample := must.Get(zip.OpenReader(samples[len(samples)-1]))

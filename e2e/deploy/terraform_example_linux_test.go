@@ -138,7 +138,7 @@ func TestReleaseRunsCloudExample(t *testing.T) {
 
 	t.Log("destroy the deployment")
 	e.destroy()
-	e.machineAt(siteAddress).run(isEmpty)
+	e.machineAt(siteAddress).run(requireUninstalled)
 }
 
 // TestReleaseRepairsCloudExample starts with an interrupted apply, and then follows the rest of the guide.

@@ -142,7 +142,7 @@ func (d *dataCentre) terraform(script string) string {
 }
 
 // applyUntilStable plans and applies the current variables, and checks that a second plan is empty.
-func (d *dataCentre) applies() {
+func (d *dataCentre) applyUntilStable() {
 	d.t.Helper()
 	d.terraform("terraform plan -out=plan && terraform show -json plan && terraform apply plan && " +
 		"terraform plan -detailed-exitcode && cat terraform.tfstate")
@@ -251,11 +251,11 @@ func (d *dataCentre) secrets() []string {
 
 // checkNoLeaks searches for the secrets in Terraform's states, plans and output, in the arguments of
 // programs, and in the machines' logs.
-func (d *dataCentre) keepsSecrets(secrets []string) {
+func (d *dataCentre) checkNoLeaks(secrets []string) {
 	d.t.Helper()
 	places := map[string]string{"Terraform": d.does("cat printed"), "arguments": d.does("cat arguments")}
 	for _, m := range d.running() {
-		places[m.id] = m.does("cat /var/log/arguments; journalctl; [ ! -e /etc/iapmesh/join.key ]; " +
+		places[m.id] = m.runShell("cat /var/log/arguments; journalctl; [ ! -e /etc/iapmesh/join.key ]; " +
 			"[ ! -e /var/lib/iapmesh-terraform/profile ]")
 	}
 
@@ -272,7 +272,7 @@ func (d *dataCentre) keepsSecrets(secrets []string) {
 	}
 }
 
-const isEmpty = `[ ! -e /usr/bin/iapmesh ]; [ ! -e /var/lib/iapmesh-terraform ]; [ -z "$(find /etc/iapmesh /var/lib/iapmesh -type f 2>/dev/null)" ]
+const requireUninstalled = `[ ! -e /usr/bin/iapmesh ]; [ ! -e /var/lib/iapmesh-terraform ]; [ -z "$(find /etc/iapmesh /var/lib/iapmesh -type f 2>/dev/null)" ]
 	if systemctl is-active iapmesh; then exit 1; fi`
 
 // TestReleaseRunsOnHosts uses deploy/terraform/modules/hosts to create, extend, upgrade, repair and destroy
@@ -298,12 +298,12 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 		HostKey: hosts["eu-1"].HostKey}
 	d.refuses("apply", "10.2.0.1 does not have the host key that you gave")
 	for _, m := range d.running() {
-		m.does(isEmpty)
+		m.runShell(requireUninstalled)
 	}
 	hosts["us-1"] = right
 
 	t.Log("create a mesh in three regions")
-	d.applies()
+	d.applyUntilStable()
 	first := d.hasNodes(3, "ap-1", "eu-1", "us-1")
 	secrets := d.secrets()
 	stopOrders := sendOrders(t, d.users())
@@ -325,15 +325,15 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	harness.WriteFile(t, filepath.Join(d.Dir, "known_hosts"), guest.Address+" "+guest.HostKey+"\n")
 	guest.HostKey = ""
 	d.variables.Guests["guest"] = guest
-	d.applies()
+	d.applyUntilStable()
 	before := d.hasNodes(3, "ap-1", "eu-1", "eu-2", "guest", "us-1")
 	d.haveNotRestarted(first, before)
-	d.byName["guest"].does("[ ! -e /etc/iapmesh/files/apps.key ]")
+	d.byName["guest"].runShell("[ ! -e /etc/iapmesh/files/apps.key ]")
 
 	t.Log("an upgrade restarts the nodes one at a time")
 	stopWatching := d.oneAtATime("ap-1", "eu-1", "eu-2", "guest", "us-1")
 	d.variables.Package = d.download()
-	d.applies()
+	d.applyUntilStable()
 	stopWatching()
 
 	version := strings.Fields(d.does("iapmesh version"))[1]
@@ -349,18 +349,18 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	d.does("iapmesh status -o json | jq -e '.nodes[] | select(.leader).node.name == \"ap-1\"' || iapmesh control transfer ap-1")
 	old := d.byName["ap-1"]
 	hosts["ap-1"] = d.machine("ap-1", "10.3.0.2", "ap-south", "control", "proxy")
-	d.applies()
+	d.applyUntilStable()
 	d.hasNodes(3, "ap-1", "eu-1", "eu-2", "guest", "us-1")
-	old.does(isEmpty)
+	old.runShell(requireUninstalled)
 	stopOrders()
-	d.keepsSecrets(append(secrets, d.secrets()...))
+	d.checkNoLeaks(append(secrets, d.secrets()...))
 
 	t.Log("rebuild a control node's machine, and remove a proxy whose machine is already gone")
 	d.terminate(d.byName["us-1"])
 	d.terminate(d.byName["eu-2"])
 	delete(hosts, "eu-2")
 	hosts["us-1"] = d.machine("us-1", "10.2.0.1", "us-east", "control", "proxy")
-	d.applies()
+	d.applyUntilStable()
 	if d.hasNodes(3, "ap-1", "eu-1", "guest", "us-1")["us-1"].Node.Id == before["us-1"].Node.Id {
 		t.Error("us-1 kept its node ID on a rebuilt machine, want a new ID")
 	}
@@ -370,14 +370,14 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	const guestRollout = "apply -target=module.guests -replace=module.guests.terraform_data.rollout"
 	const unchanged = `[ "$(cat /etc/iapmesh/node.yaml)" = mine ]; [ ! -e /etc/iapmesh/join.key ]`
 
-	d.byName["guest"].does("systemctl stop iapmesh; echo mine >/etc/iapmesh/node.yaml")
+	d.byName["guest"].runShell("systemctl stop iapmesh; echo mine >/etc/iapmesh/node.yaml")
 	d.refuses(guestRollout, "this node is revoked")
-	d.byName["guest"].does(unchanged + "; cd /var/lib; tar -cf /kept iapmesh*; rm -r iapmesh/* iapmesh-terraform")
+	d.byName["guest"].runShell(unchanged + "; cd /var/lib; tar -cf /kept iapmesh*; rm -r iapmesh/* iapmesh-terraform")
 	d.refuses(guestRollout, "this node is revoked")
-	d.byName["guest"].does(unchanged + "; tar -C /var/lib -xf /kept")
+	d.byName["guest"].runShell(unchanged + "; tar -C /var/lib -xf /kept")
 
 	t.Log("the README's repair command recovers a stopped node and a revoked node")
-	d.byName["us-1"].does("systemctl stop iapmesh")
+	d.byName["us-1"].runShell("systemctl stop iapmesh")
 	d.terraform(`terraform apply -auto-approve -replace=module.mesh.terraform_data.rollout ` +
 		`-replace='module.guests.terraform_data.node["guest"]'`)
 	d.hasNodes(3, "ap-1", "eu-1", "guest", "us-1")
@@ -390,9 +390,9 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	d.terraform("IAPMESH_FORGET=us-1 terraform destroy -auto-approve")
 
 	for _, m := range d.running() {
-		m.does(isEmpty)
+		m.runShell(requireUninstalled)
 	}
-	d.byName["eu-1"].does("find /var/lib/iapmesh-audit-*/audit -name '*.segment' | grep .")
-	d.byName["ap-1"].does("find /var/lib/iapmesh-audit-*/spool -name '*.segment' | grep .")
+	d.byName["eu-1"].runShell("find /var/lib/iapmesh-audit-*/audit -name '*.segment' | grep .")
+	d.byName["ap-1"].runShell("find /var/lib/iapmesh-audit-*/spool -name '*.segment' | grep .")
 	d.does(`[ -z "$(terraform state list)" ] && [ ! -e prod.json ]`)
 }

@@ -280,7 +280,7 @@ func TestTerraformEditsEveryHostsInput(t *testing.T) {
 	}
 }
 
-func TestEveryHostsInputHasAnEdit(t *testing.T) {
+func TestHostsEditTableCoversEveryModuleInput(t *testing.T) {
 	t.Parallel()
 	text := string(must.Get(os.ReadFile("../deploy/terraform/modules/hosts/variables.tf")))
 

@@ -10,9 +10,9 @@ import (
 
 // TestReleaseEditsPrivateSiteUnderLoad edits a private site that was created with the last release's module
 // and package, while users send requests to the site's application.
-func TestReleaseChangesSite(t *testing.T) {
+func TestReleaseEditsPrivateSiteUnderLoad(t *testing.T) {
 	t.Parallel()
-	d := newSecondDay(t)
+	d := newEditableDataCentre(t)
 	d.does(`mv modules next; cp -r "$IAPMESH_PREVIOUS/../deploy/terraform/modules" modules
 		sed -i 's/stop_delay = "0s"/stop_delay = "3s"/' hosts.tf
 		cp "$IAPMESH_RELEASE"/*_amd64.deb "$IMAGE/next.deb"`)
@@ -55,21 +55,21 @@ func TestReleaseChangesSite(t *testing.T) {
 	d.refuses("apply", "do not match these routes")
 	d.variables.Package = previous
 	editSite(func(h *hostEntry) { h.PrivateRoutes = "app" })
-	d.applies()
+	d.applyUntilStable()
 	d.haveNotRestarted(first, d.hasNodes(1, names...))
 
 	t.Log("the site's proxies stop dialing out, and get new routes")
 	editSite(func(h *hostEntry) { h.DialOut, h.PrivateRoutes = false, "app,lab-*" })
 	stopWatching := d.oneAtATime("plant-1", "plant-2")
-	d.applies()
+	d.applyUntilStable()
 	stopWatching()
 	d.wantSite(false, "app,lab-*")
 	stopOrders()
 
 	t.Log("a stop_delay above 30 seconds works with the last release's package, and during its upgrade")
 	d.change("plant-1", func(h *hostEntry) { h.Config = map[string]string{"stop_delay": "31s"} })
-	d.applies()
-	d.byName["plant-1"].does(`systemctl restart iapmesh
+	d.applyUntilStable()
+	d.byName["plant-1"].runShell(`systemctl restart iapmesh
 		curl -fs --retry 60 --retry-delay 1 --retry-all-errors --noproxy 127.0.0.1 127.0.0.1:9464/readyz
 		rm /etc/systemd/system/iapmesh.service.d/*; systemctl daemon-reload
 		dpkg --force-confold --install /next.deb
@@ -77,12 +77,12 @@ func TestReleaseChangesSite(t *testing.T) {
 		if journalctl -u iapmesh | grep -e SIGKILL -e "result 'timeout'"; then exit 1; fi`)
 
 	t.Log("the proxies dial out again, and a new package replaces one that apt has on hold")
-	d.byName["plant-2"].does("apt-mark hold iapmesh")
+	d.byName["plant-2"].runShell("apt-mark hold iapmesh")
 	d.variables.Package = next
 	editSite(func(h *hostEntry) { h.DialOut, h.Config = true, nil })
-	d.applies()
+	d.applyUntilStable()
 	d.wantSite(true, "app,lab-*")
-	d.byName["plant-2"].does(`[ "$(apt-mark showhold)" = iapmesh ]
+	d.byName["plant-2"].runShell(`[ "$(apt-mark showhold)" = iapmesh ]
 		dpkg-deb --fsys-tarfile /next.deb | tar -xO ./usr/bin/iapmesh | cmp - /usr/bin/iapmesh
 		[ -z "$(find /usr/lib /var/lib/iapmesh-terraform /etc/iapmesh -name 'iapmesh-check*' -o -name join.key)" ]`)
 	if printed, err := os.ReadFile(filepath.Join(d.Dir, "printed")); err != nil ||
@@ -92,8 +92,8 @@ func TestReleaseChangesSite(t *testing.T) {
 
 	t.Log("removing a host uninstalls the package even though apt has it on hold")
 	delete(hosts, "plant-2")
-	d.applies()
-	d.byName["plant-2"].does(isEmpty + "\n[ -z \"$(ls /etc/systemd/system/iapmesh.service.d)\" ]")
+	d.applyUntilStable()
+	d.byName["plant-2"].runShell(requireUninstalled + "\n[ -z \"$(ls /etc/systemd/system/iapmesh.service.d)\" ]")
 }
 
 func (d *dataCentre) wantSite(dialOut bool, routes string) {

@@ -104,7 +104,7 @@ func TestReleaseHybridExample(t *testing.T) {
 		t.Errorf("after destroy, the node that joined outside Terraform exited with %v, want exit status 3 (revoked)", err)
 	}
 	for _, m := range h.running() {
-		m.does(isEmpty)
+		m.runShell(requireUninstalled)
 	}
 }
 
@@ -190,13 +190,13 @@ func (h *hybrid) servesProviderAndApplications() {
 	h.must(err)
 	h.serve(h.office, 9443, provider.Handler(), "sso.example.com")
 
-	tellsCaller := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	echoRemoteAddr := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, r.RemoteAddr)
 	})
-	h.serve(h.office, 8000, tellsCaller)
+	h.serve(h.office, 8000, echoRemoteAddr)
 	clusterHost, err := hosts.Open(fmt.Sprintf("/proc/%d/ns/net", h.cluster.PID))
 	h.must(err)
-	h.serve(clusterHost, 8080, tellsCaller)
+	h.serve(clusterHost, 8080, echoRemoteAddr)
 	h.cluster.Write("shop.yaml", `---
 {apiVersion: v1, kind: Service, metadata: {name: shop}, spec: {ports: [{port: 8080}]}}
 ---

@@ -40,11 +40,11 @@ func TestTerraformDeploysAMesh(t *testing.T) {
 		if out := m.terraform("test"); !strings.Contains(out, "3 passed, 0 failed") {
 			t.Errorf("output of terraform test:\n%s\nwant \"3 passed, 0 failed\"", out)
 		}
-		m.leavesNothing()
+		m.checkNothingLeft()
 	})
 	t.Run("the life of a mesh", func(t *testing.T) {
 		t.Parallel()
-		newModule(t, terraformHost(t)).lives()
+		newModule(t, terraformHost(t)).runLifecycle()
 	})
 }
 
@@ -117,7 +117,7 @@ func (m *module) tryTerraform(args ...string) (string, error) {
 	return out.String(), nil
 }
 
-func (m *module) lives() {
+func (m *module) runLifecycle() {
 	t := m.T
 	authority, err := ca.Open(t.TempDir(), "example.com")
 	if err != nil {
@@ -132,12 +132,12 @@ func (m *module) lives() {
 	m.terraform("apply")
 	m.printLogsOnFailure("eu-west-1", "us-east-1", "ap-south-1")
 	bootstrap := filepath.Join(m.data, "bootstrap.key")
-	m.keepsSecret(bootstrap)
+	m.checkBootstrapKeyIsPrivate(bootstrap)
 
-	m.servesOrders()
+	m.startEchoApp()
 	stopOrders := sendOrders(t, dev.Config{CA: authority.Pool(), Dial: m.dial, Timeout: 10 * time.Second})
 	defer stopOrders()
-	m.isWhole(3)
+	m.awaitLiveNodes(3)
 
 	successor := filepath.Join(m.data, "successor.key")
 	m.Run("key", "rotate", "bootstrap", "--grace=0s", "--key-out", successor)
@@ -154,10 +154,10 @@ func (m *module) lives() {
 	}
 	m.printLogsOnFailure("eu-west-2")
 
-	before, leader := m.isWhole(4)
+	before, leader := m.awaitLiveNodes(4)
 	m.terraform("apply", fmt.Sprintf("-replace=terraform_data.node[%q]", leader))
 	m.printLogsOnFailure(leader)
-	if after, _ := m.isWhole(4); after[leader] == before[leader] {
+	if after, _ := m.awaitLiveNodes(4); after[leader] == before[leader] {
 		t.Errorf("%s still has the node ID %s after it was replaced, want a new ID", leader, before[leader])
 	}
 	if out := m.terraform("plan"); !strings.Contains(out, "No changes") {
@@ -166,7 +166,7 @@ func (m *module) lives() {
 
 	stopOrders()
 	m.terraform("destroy")
-	m.leavesNothing()
+	m.checkNothingLeft()
 }
 
 // printLogsOnFailure prints the logs of running nodes at the end of a failed test. It opens the files now,
@@ -201,7 +201,7 @@ func timestamp() string { return time.Now().Format("15:04:05.000Z07:00") }
 
 // awaitLiveNodes waits until the given number of nodes are live and three of them vote. It returns the
 // nodes' IDs by name, and the leader's name.
-func (m *module) isWhole(nodes int) (ids map[string]string, leader string) {
+func (m *module) awaitLiveNodes(nodes int) (ids map[string]string, leader string) {
 	m.T.Helper()
 	ids = map[string]string{}
 	harness.Eventually(m.T, harness.ReadyWithin, fmt.Sprintf("%d nodes are live", nodes), func() error {
@@ -232,7 +232,7 @@ func (m *module) isWhole(nodes int) (ids map[string]string, leader string) {
 
 // checkBootstrapKeyIsPrivate checks that the bootstrap key's file has mode 0600, and that the key appears
 // in no file in Terraform's directory.
-func (m *module) keepsSecret(file string) {
+func (m *module) checkBootstrapKeyIsPrivate(file string) {
 	m.T.Helper()
 	key, err := os.ReadFile(file)
 	if err != nil {
@@ -264,7 +264,7 @@ func (m *module) keepsSecret(file string) {
 
 // startEchoApp starts an application that echoes request bodies, and creates a route for it. The
 // application responds slowly, so that some requests are always in flight.
-func (m *module) servesOrders() {
+func (m *module) startEchoApp() {
 	m.T.Helper()
 	l, err := m.host.Listen(8080)
 	if err != nil {
@@ -302,7 +302,7 @@ func (m *module) dial(ctx context.Context, network, _ string) (net.Conn, error) 
 
 // checkNothingLeft checks that a destroyed mesh has left no files or processes. If no process remains, no
 // port is in use either, and the host's namespace disappears with the test.
-func (m *module) leavesNothing() {
+func (m *module) checkNothingLeft() {
 	m.T.Helper()
 	if left, err := os.ReadDir(filepath.Dir(m.data)); err != nil || len(left) > 0 {
 		m.T.Errorf("files after destroy = %v (error: %v), want none", left, err)
@@ -353,10 +353,10 @@ func killProcessesOn(t testing.TB, host *hosts.Host) {
 func sendOrders(t testing.TB, c dev.Config) (stop func()) {
 	var users sync.WaitGroup
 	ctx, cancel := context.WithCancel(t.Context())
-	for name, how := range map[string]struct{ http1, anew bool }{
+	for name, how := range map[string]struct{ http1, reconnect bool }{
 		"an open HTTP/2 connection":   {},
 		"an open HTTP/1.1 connection": {http1: true},
-		"new connections":             {anew: true},
+		"new connections":             {reconnect: true},
 	} {
 		c.NoHTTP2 = how.http1
 		client := dev.Client(c)
@@ -376,7 +376,7 @@ func sendOrders(t testing.TB, c dev.Config) (stop func()) {
 						timestamp(), name, n, answer.Status, text, err)
 					return
 				}
-				if how.anew {
+				if how.reconnect {
 					client.CloseIdleConnections()
 				}
 			}

@@ -26,7 +26,7 @@ var tutorialStep = regexp.MustCompile("(?s)(<!-- retry -->\n)?```sh\n(.*?)```\n(
 
 // TestTutorialCommandsMatchDocumentedOutput pastes the commands of docs/tutorial.md into an unprivileged
 // shell without network access, and compares their output with the page.
-func TestTutorial(t *testing.T) {
+func TestTutorialCommandsMatchDocumentedOutput(t *testing.T) {
 	t.Parallel()
 	page := string(must.Get(os.ReadFile("../docs/tutorial.md")))
 	steps := tutorialStep.FindAllStringSubmatch(page, -1)

@@ -172,7 +172,7 @@ func (s *scenario) issueViewer(name, from string) (*administrator, *iapmeshv1.Is
 }
 
 // viewerExceedsRole has a viewer make allowed reads, and then attempt calls that need a higher role.
-func (s *scenario) viewerOversteps(recording string) {
+func (s *scenario) viewerExceedsRole(recording string) {
 	viewer, req := s.issueViewer("watcher", fromViewer)
 	viewer.reads(entry{}, call(iapmeshv1.ClusterServiceClient.GetStatus, &iapmeshv1.GetStatusRequest{}))
 	viewer.reads(entry{}, call(iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{}))
@@ -225,7 +225,7 @@ func (s *scenario) revokedProfileReturns() {
 }
 
 // editorExceedsZone has a zone's editor sign in to the CLI, and change a route inside and outside the zone.
-func (s *scenario) editorOversteps() {
+func (s *scenario) editorExceedsZone() {
 	mallory := userOf("mallory@example.com")
 	var p *profile.Profile
 	during := s.attempt("the editor signs in", func() (err error) {
@@ -251,7 +251,7 @@ func (s *scenario) editorOversteps() {
 
 // consoleUsersExceedRoles has a user without a role try to sign in to the console, and a viewer try to end
 // a session there.
-func (s *scenario) consoleVisitorsOverstep() {
+func (s *scenario) consoleUsersExceedRoles() {
 	stranger := &client{person: userOf("mallory@example.com"), s: s, from: fromMallory}
 	r := stranger.navigate(http.StatusForbidden, s.home.Console("/"), nil)
 	s.add(entry{kind: audit.KindAdmin, action: "console.sign_in", during: r.during, by: stranger.person,

@@ -27,7 +27,7 @@ func (in *investigator) askEverything(t *testing.T) {
 		in.ask(t, q)
 	}
 
-	in.compare(t, "CSV", everything, complete(t, "CSV", question{}, func() ([]report, string) {
+	in.compare(t, "CSV", everything, queryWithoutWarnings(t, "CSV", question{}, func() ([]report, string) {
 		out, _ := in.run(t, "query", "audit", "--limit", "0", "-o", "csv")
 		return readCSV(t, out)
 	}))
@@ -44,7 +44,7 @@ func (in *investigator) ask(t *testing.T, q question) {
 		t.Errorf("%s: no expected entry matches the question, so it tests nothing", what)
 	}
 
-	in.compare(t, what, q.answeredBy, complete(t, what, q, func() ([]report, string) {
+	in.compare(t, what, q.answeredBy, queryWithoutWarnings(t, what, q, func() ([]report, string) {
 		records, warnings := in.query(t, q.args...)
 		return reportsOf(records), warnings
 	}))
@@ -54,16 +54,16 @@ func (in *investigator) ask(t *testing.T, q question) {
 
 	what = "console " + q.console
 	inConsole := func(i item) bool { return q.answeredBy(i) && !isRecording(i) }
-	in.compare(t, what, inConsole, complete(t, what, q, func() ([]report, string) {
+	in.compare(t, what, inConsole, queryWithoutWarnings(t, what, q, func() ([]report, string) {
 		page := in.console.send(http.StatusOK, in.home.Console("/audit.csv?from=all&"+q.console), "text/csv", "")
 		return readCSV(t, []byte(page.body))
 	}))
 }
 
 // queryWithoutWarnings returns the result of a query that must have no warnings, because the log is
-// complete. It retries for a while: on a busy machine, a proxy can be silent for long enough to cause a
+// queryWithoutWarnings. It retries for a while: on a busy machine, a proxy can be silent for long enough to cause a
 // warning.
-func complete(t *testing.T, what string, q question, ask func() ([]report, string)) []report {
+func queryWithoutWarnings(t *testing.T, what string, q question, ask func() ([]report, string)) []report {
 	t.Helper()
 	for deadline := time.Now().Add(patience); ; <-time.After(time.Second) {
 		reports, warnings := ask()

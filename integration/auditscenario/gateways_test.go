@@ -58,20 +58,20 @@ func (c *client) connects(route, server, login string, use func(*connection) err
 		return err
 	})
 
-	conn.list(entry{kind: audit.KindDecision, decision: audit.Allow})
-	conn.list(entry{kind: audit.KindDecision, decision: login})
-	conn.list(entry{kind: audit.KindOutcome})
+	conn.expect(entry{kind: audit.KindDecision, decision: audit.Allow})
+	conn.expect(entry{kind: audit.KindDecision, decision: login})
+	conn.expect(entry{kind: audit.KindOutcome})
 	return conn
 }
 
-func (c *connection) list(e entry) {
+func (c *connection) expect(e entry) {
 	e.request, e.route = c.id, c.route
 	c.client.s.add(c.client.entry(e))
 }
 
-func (c *connection) listEvents(names ...string) {
+func (c *connection) expectEvents(names ...string) {
 	for _, name := range names {
-		c.list(entry{kind: kindEvent, action: name})
+		c.expect(entry{kind: kindEvent, action: name})
 	}
 }
 
@@ -100,9 +100,9 @@ func (c *client) runsCommands() string {
 		}
 		return errors.Join(runCommand(client, command), runShell(client))
 	})
-	conn.list(entry{kind: kindEvent, action: "command", text: command})
-	conn.list(entry{kind: kindEvent, action: "output", quantity: oneOrMore})
-	conn.listEvents("refused", "input", "cut", "exit", "resize", "shell", "exit", "end")
+	conn.expect(entry{kind: kindEvent, action: "command", text: command})
+	conn.expect(entry{kind: kindEvent, action: "output", quantity: oneOrMore})
+	conn.expectEvents("refused", "input", "cut", "exit", "resize", "shell", "exit", "end")
 
 	c.connects("build", c.s.ssh, audit.Deny, func(conn *connection) error {
 		if client, err := login(conn, "root"); err == nil && runCommand(client, "id") == nil {
@@ -206,11 +206,11 @@ func (c *client) runsStatements() {
 		return errors.Join(err, prepareErr, result.Err)
 	})
 
-	conn.listEvents("connect", "logged_in", "full_text", "more", "parameters", "end")
-	conn.list(entry{kind: kindEvent, action: "prepare", text: prepared})
+	conn.expectEvents("connect", "logged_in", "full_text", "more", "parameters", "end")
+	conn.expect(entry{kind: kindEvent, action: "prepare", text: prepared})
 	for _, sql := range []string{plain, masked, long, prepared} {
-		conn.list(entry{kind: kindEvent, action: "statement", text: sql})
-		conn.list(entry{kind: kindEvent, action: "result", text: sql})
+		conn.expect(entry{kind: kindEvent, action: "statement", text: sql})
+		conn.expect(entry{kind: kindEvent, action: "result", text: sql})
 	}
 }
 
@@ -230,7 +230,7 @@ func (c *client) isDisconnected() {
 		}))
 		return nil
 	})
-	conn.listEvents("connect", "logged_in", "end")
+	conn.expectEvents("connect", "logged_in", "end")
 }
 
 func (c *connection) logInToDatabase(ctx context.Context) (*pgconn.PgConn, error) {

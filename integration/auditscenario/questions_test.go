@@ -157,7 +157,7 @@ func (in *investigator) questions() []question {
 	}
 
 	download := in.first(func(e *entry) bool { return e.path == "/files/slow/download" })
-	ofDownload := filter("request", download.request, func(i item) bool { return i.request == download.request })
+	downloadRequest := filter("request", download.request, func(i item) bool { return i.request == download.request })
 	atEdge := func(i item) bool { return i.node == in.edge }
 
 	// Pick a time between two steps. The time filters are checked against the stored timestamps, because only
@@ -166,13 +166,13 @@ func (in *investigator) questions() []question {
 	before := func(i item) bool { return i.stored.Record.Time.Before(middle) }
 
 	return append(all,
-		decided(audit.Allow), serverErrors(), rateLimited(), ofDownload, onDevice(laptop),
+		decided(audit.Allow), serverErrors(), rateLimited(), downloadRequest, onDevice(laptop),
 		fromSource("127.0.4.0/24"), belowPath("/files/slow"), belowPath("/api"),
 		filter("node", in.edge.id, atEdge), filter("region", in.edge.Name, atEdge),
 		filter("until", middle.Format(time.RFC3339Nano), before),
 		filter("since", middle.Format(time.RFC3339Nano), func(i item) bool { return !before(i) }),
 
-		aboutUser("mallory@example.com").asText(), fromSource(fromLeak).asText(), ofDownload.asText(),
+		aboutUser("mallory@example.com").asText(), fromSource(fromLeak).asText(), downloadRequest.asText(),
 		underKey("ci", in.keys["ci"]...).asText(), underKey(in.edge.key, in.edge.key).asText(),
 		belowPath("/files/slow").asText(), onDevice(laptop).asText(),
 		withStatement("drop table"), withStatement("systemctl restart"),

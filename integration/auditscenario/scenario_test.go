@@ -20,7 +20,7 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-func TestAuditLogGivesTheWholeAnswer(t *testing.T) {
+func TestAuditLogSearchesAndExportsAreComplete(t *testing.T) {
 	tier.LongWithoutRace(t)
 	s := start(t)
 	s.play()
@@ -57,9 +57,9 @@ func (s *scenario) play() {
 	s.useAndBlockLaptop("bob@example.com", fromBob)
 
 	s.ownerReads(recording)
-	s.viewerOversteps(recording)
-	s.consoleVisitorsOverstep()
-	s.editorOversteps()
+	s.viewerExceedsRole(recording)
+	s.consoleUsersExceedRoles()
+	s.editorExceedsZone()
 	s.revokedProfileReturns()
 	s.blockAndUnblock("mallory@example.com", fromMallory)
 	s.ownerTidiesUp()
@@ -68,8 +68,8 @@ func (s *scenario) play() {
 	s.retireNode()
 	ana.outlivesRevokedProxy()
 	s.leakProvisioningKey(edgeKey)
-	s.strangersKnock()
-	s.restart(s.edge, func() { s.edgeForges(ana.person, edgeKey.ID()) })
+	s.sendUnauthenticatedRequests()
+	s.restart(s.edge, func() { s.forgeRecordsOnEdge(ana.person, edgeKey.ID()) })
 	s.spoolOverflows()
 
 	// A node records the refusals that it has counted once a minute, or when it stops.

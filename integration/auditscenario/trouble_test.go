@@ -17,7 +17,7 @@ import (
 
 // sendUnauthenticatedRequests sends anonymous requests, which a proxy only counts, and more invalid tokens
 // than the proxy records individually.
-func (s *scenario) strangersKnock() {
+func (s *scenario) sendUnauthenticatedRequests() {
 	refuse := func(c *client, times int, route string) {
 		during := timed(func() {
 			for range times {
@@ -63,7 +63,7 @@ func (s *scenario) spoolOverflows() {
 // forgeRecordsOnEdge writes two records into the log of the stopped edge proxy, signed with its key: a
 // change by an owner, and a join refusal by another node. Neither happened, so the records are expected
 // only as forgeries.
-func (s *scenario) edgeForges(victim person, key string) {
+func (s *scenario) forgeRecordsOnEdge(victim person, key string) {
 	s.forging.Store(true)
 	config := s.edge.Config()
 	id := must.Get(identity.Read(s.t.Context(), seal.Directory{Path: config.DataDir}))

@@ -268,7 +268,7 @@ func (s *scenario) blockAndUnblock(email, from string) {
 			Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: c.subject, Block: true,
 		}))
 
-	c.isReplayed()
+	c.replayStolenCookies()
 
 	c.session = ""
 	r := c.navigate(http.StatusForbidden, s.home.URL(nodetest.EchoHost, "/files/blocked"), nil)
@@ -299,7 +299,7 @@ func (s *scenario) useAndBlockLaptop(email, from string) {
 
 // replayStolenCookies sends the cookies of a revoked session from an attacker's address. The proxy records
 // the first requests individually and counts the rest.
-func (c *client) isReplayed() {
+func (c *client) replayStolenCookies() {
 	thief := *c
 	thief.from, thief.browser = fromThief, c.s.browser(fromThief, nil)
 	thief.browser.Client.Jar = c.browser.Client.Jar

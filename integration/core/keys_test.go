@@ -25,7 +25,7 @@ func TestNodeJoinsOnlyWithValidKey(t *testing.T) {
 	refusesJoin(t, mesh, "forged", "forged", fault.Unauthenticated)
 }
 
-func TestNodeFollowsItsKeyThroughRotationAndRevocation(t *testing.T) {
+func TestKeyRotationRebindsNodeAndRevocationQuarantinesIt(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	first := mesh.IssueKey("edge", nil)

@@ -7,37 +7,37 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestARevocationReachesACutOffRegionWhenItHeals(t *testing.T) {
+func TestRevocationReachesPartitionedRegionAfterHeal(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
-	away := mesh.Follower()
+	partitioned := mesh.Follower()
 
-	mesh.Cut(away.Name)
+	mesh.Cut(partitioned.Name)
 	mesh.OutlastSilence()
 	mesh.Revoke(ana)
-	away.Serves(ana, http.StatusOK) // the partitioned region has not received the revocation
+	partitioned.Serves(ana, http.StatusOK) // the partitioned region has not received the revocation
 
-	mesh.Heal(away.Name)
+	mesh.Heal(partitioned.Name)
 	mesh.Leader().EventuallyRefuses(ana)
-	away.EventuallyRefuses(ana)
+	partitioned.EventuallyRefuses(ana)
 }
 
 func TestStaleViewDeniesIfRouteRequiresFreshness(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
-	away := mesh.Follower()
-	bob := away.SignInAt("bob@example.com", nodetest.FinanceHost)
+	partitioned := mesh.Follower()
+	bob := partitioned.SignInAt("bob@example.com", nodetest.FinanceHost)
 
-	mesh.Cut(away.Name)
+	mesh.Cut(partitioned.Name)
 	mesh.Eventually("billing, whose max_staleness is 3s, is refused", func() bool {
-		return bob.Get(away, nodetest.FinanceHost, "/").Header.Get("X-Iapmesh-Response") == "stale"
+		return bob.Get(partitioned, nodetest.FinanceHost, "/").Header.Get("X-Iapmesh-Response") == "stale"
 	})
 
-	mesh.Heal(away.Name)
+	mesh.Heal(partitioned.Name)
 	mesh.Eventually("billing is served again", func() bool {
-		return bob.Get(away, nodetest.FinanceHost, "/").StatusCode == http.StatusOK
+		return bob.Get(partitioned, nodetest.FinanceHost, "/").StatusCode == http.StatusOK
 	})
 }
 

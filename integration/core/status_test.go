@@ -41,7 +41,7 @@ func TestStatusOverGRPCFollowsFailover(t *testing.T) {
 	defer c.Close()
 
 	// statusMatchesMesh reports whether the status shows one leader, and exactly the running nodes as live.
-	shows := func() bool {
+	statusMatchesMesh := func() bool {
 		got, err := c.Status(t.Context())
 		leaders := 0
 		for _, n := range got.GetNodes() {
@@ -54,7 +54,7 @@ func TestStatusOverGRPCFollowsFailover(t *testing.T) {
 		}
 		return err == nil && len(got.GetNodes()) == 3 && leaders == 1
 	}
-	mesh.Eventually("the status shows three live nodes", shows)
+	mesh.Eventually("the status shows three live nodes", statusMatchesMesh)
 
 	anyNode := &iapmeshv1.GetStatusRequest{AnyNode: true}
 	clients := map[string]iapmeshv1.ClusterServiceClient{}
@@ -73,7 +73,7 @@ func TestStatusOverGRPCFollowsFailover(t *testing.T) {
 
 	mesh.Leader().Stop()
 	mesh.OutlastSilence()
-	mesh.Eventually("the status shows a new leader and the stopped node", shows)
+	mesh.Eventually("the status shows a new leader and the stopped node", statusMatchesMesh)
 
 	survivor := mesh.Leader()
 	watch := must.Get(clients[survivor.Name].WatchStatus(t.Context(), &iapmeshv1.WatchStatusRequest{Status: anyNode}))
@@ -95,7 +95,7 @@ func TestStatusOverGRPCFollowsFailover(t *testing.T) {
 	}
 }
 
-func TestGoClientCallsTheMesh(t *testing.T) {
+func TestGoClientCallsMeshWithFileOrJSONProfile(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "ana.json")
 	mesh := nodetest.Start(t, "eu-west")

@@ -31,7 +31,7 @@ const (
 var hostsAdded = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 
 // planInput is the input of the plan function in mesh.jq.
-type world struct {
+type planInput struct {
 	Spec           spec                `json:"spec"`
 	Machines       map[string]*machine `json:"machines"`
 	Status         status              `json:"status"`
@@ -94,8 +94,8 @@ func (s status) MarshalJSON() ([]byte, error) {
 
 // newPlanInput returns a healthy mesh that matches its spec. Each host is described by its name and roles,
 // such as "a control proxy".
-func newWorld(hosts ...string) *world {
-	w := &world{
+func newPlanInput(hosts ...string) *planInput {
+	w := &planInput{
 		Spec:           spec{TrustDomain: trustDomain, Nodes: map[string]*host{}},
 		Machines:       map[string]*machine{},
 		Status:         status{&iapmeshv1.Status{MeshId: meshID, Engine: &iapmeshv1.EngineStatus{Name: "raft"}}},
@@ -120,7 +120,7 @@ func parseHost(description string) (name string, roles []string) {
 }
 
 // addHost adds a host with an empty machine to the spec.
-func (w *world) addHost(description string) *host {
+func (w *planInput) addHost(description string) *host {
 	name, roles := parseHost(description)
 	w.Spec.Nodes[name] = &host{Name: name, Region: "eu", Roles: roles, Owner: "id-" + name,
 		MeshAddress: name + ".test:7443", TrustedSince: hostsAdded,
@@ -131,7 +131,7 @@ func (w *world) addHost(description string) *host {
 }
 
 // addMember adds a live node to the status. Control nodes are added as voters.
-func (w *world) addMember(description string) *iapmeshv1.NodeStatus {
+func (w *planInput) addMember(description string) *iapmeshv1.NodeStatus {
 	name, roles := parseHost(description)
 	node := &iapmeshv1.Node{Id: "n-" + name, Name: name, Region: "eu",
 		State:     iapmeshv1.NodeState_NODE_STATE_ACTIVE,
@@ -145,51 +145,51 @@ func (w *world) addMember(description string) *iapmeshv1.NodeStatus {
 	return member
 }
 
-func (w *world) member(name string) *iapmeshv1.NodeStatus {
+func (w *planInput) member(name string) *iapmeshv1.NodeStatus {
 	at := slices.IndexFunc(w.Status.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Node.Name == name })
 	return w.Status.Nodes[at]
 }
 
 // setState changes a node's state, at a time relative to hostsAdded.
-func (w *world) setState(name string, state iapmeshv1.NodeState, after time.Duration) {
+func (w *planInput) setState(name string, state iapmeshv1.NodeState, after time.Duration) {
 	member := w.member(name)
 	member.Node.State, member.Node.StateSince = state, timestamppb.New(hostsAdded.Add(after))
 	member.Live, member.Voter = false, false
 }
 
-func (w *world) silence(names ...string) {
+func (w *planInput) markDown(names ...string) {
 	for _, name := range names {
 		w.member(name).Live = false
 	}
 }
 
-func (w *world) reconfigure(names ...string) {
+func (w *planInput) reconfigure(names ...string) {
 	for _, name := range names {
 		w.Machines[name].NeedsRestart = true
 	}
 }
 
-func (w *world) stop(names ...string) {
+func (w *planInput) stop(names ...string) {
 	for _, name := range names {
 		w.Machines[name].Runs, w.Machines[name].Ready = false, false
 	}
 }
 
-func (w *world) move(names ...string) {
+func (w *planInput) move(names ...string) {
 	for _, name := range names {
 		w.Spec.Nodes[name].Region = "us"
 	}
 }
 
 // rebuild replaces the named machines with empty ones. Their nodes remain members of the mesh.
-func (w *world) rebuild(names ...string) {
+func (w *planInput) rebuild(names ...string) {
 	for _, name := range names {
 		w.Machines[name] = &machine{}
 	}
 }
 
 // beforeFirstApply removes the mesh and its profile, and empties all machines.
-func (w *world) beforeFirstApply() {
+func (w *planInput) beforeFirstApply() {
 	w.Profile, w.Status = nil, status{}
 	for name := range w.Machines {
 		w.rebuild(name)
@@ -197,7 +197,7 @@ func (w *world) beforeFirstApply() {
 }
 
 // requirePrograms skips the test if a program is missing. In CI, it fails the test instead.
-func needs(t *testing.T, programs ...string) {
+func requirePrograms(t *testing.T, programs ...string) {
 	t.Helper()
 	for _, program := range programs {
 		_, err := exec.LookPath(program)
@@ -220,7 +220,7 @@ func copyScripts(t *testing.T) string {
 }
 
 // evaluate runs a filter with the definitions of mesh.jq. The filter must have exactly one result.
-func evaluate[Result any](t *testing.T, filter string, w *world) (result Result) {
+func evaluate[Result any](t *testing.T, filter string, w *planInput) (result Result) {
 	t.Helper()
 	var stderr bytes.Buffer
 	cmd := exec.CommandContext(t.Context(), "jq", "-L", copyScripts(t), `include "mesh"; `+filter)

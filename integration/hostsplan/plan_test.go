@@ -38,24 +38,26 @@ func (p plan) commands() (commands []string) {
 // produce.
 type planCase struct {
 	hosts    []string
-	change   func(*world)
+	change   func(*planInput)
 	refusals []string // the beginning of each refusal
 	steps    []string
 }
 
-func usualMesh() *world { return newWorld("a control aggregator", "b control", "c control", "p proxy") }
+func defaultMesh() *planInput {
+	return newPlanInput("a control aggregator", "b control", "c control", "p proxy")
+}
 
 // checkPlans compares each plan with its case, except for the steps whose action is ignored.
 func checkPlans(t *testing.T, cases map[string]planCase, ignored ...string) {
 	t.Helper()
-	needs(t, "jq")
+	requirePrograms(t, "jq")
 
 	for name, tc := range cases {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			w := usualMesh()
+			w := defaultMesh()
 			if tc.hosts != nil {
-				w = newWorld(tc.hosts...)
+				w = newPlanInput(tc.hosts...)
 			}
 			tc.change(w)
 			got := evaluate[plan](t, "plan", w)
@@ -92,24 +94,24 @@ func TestPlanCreatesMesh(t *testing.T) {
 	checkPlans(t, map[string]planCase{
 		"on the first control node": {
 			hosts:  []string{"a proxy", "b control", "c control"},
-			change: (*world).beforeFirstApply,
+			change: (*planInput).beforeFirstApply,
 			steps:  []string{"once create_mesh b", "once fetch_profile b"},
 		},
 		"with a majority": {
-			change: func(w *world) { w.beforeFirstApply(); delete(w.Machines, "a") },
+			change: func(w *planInput) { w.beforeFirstApply(); delete(w.Machines, "a") },
 			steps:  []string{"once create_mesh b", "once fetch_profile b"},
 		},
 		"not with half of the control nodes": {
 			hosts:    []string{"a control", "b control", "p proxy"},
-			change:   func(w *world) { w.beforeFirstApply(); delete(w.Machines, "a") },
+			change:   func(w *planInput) { w.beforeFirstApply(); delete(w.Machines, "a") },
 			refusals: []string{"mesh: No mesh was created."},
 		},
 		"not after a wrong host key": {
-			change:   func(w *world) { w.beforeFirstApply(); delete(w.Machines, "p"); w.WrongHostKey = true },
+			change:   func(w *planInput) { w.beforeFirstApply(); delete(w.Machines, "p"); w.WrongHostKey = true },
 			refusals: []string{"mesh: No mesh was created."},
 		},
 		"not again after an interruption": {
-			change: func(w *world) {
+			change: func(w *planInput) {
 				created := w.Machines["b"]
 				w.beforeFirstApply()
 				w.Machines["b"], created.HasProfile = created, true
@@ -117,11 +119,11 @@ func TestPlanCreatesMesh(t *testing.T) {
 			steps: []string{"once fetch_profile b"},
 		},
 		"not if the profile was lost": {
-			change:   func(w *world) { w.Profile, w.Status = nil, status{} },
+			change:   func(w *planInput) { w.Profile, w.Status = nil, status{} },
 			refusals: []string{"a: it is a node of mesh m-1, but there is no profile prod.json."},
 		},
 		"not in a module that joins": {
-			change:   func(w *world) { w.beforeFirstApply(); w.Spec.TrustDomain = "" },
+			change:   func(w *planInput) { w.beforeFirstApply(); w.Spec.TrustDomain = "" },
 			refusals: []string{"mesh: there is no profile prod.json."},
 		},
 	})
@@ -133,15 +135,15 @@ func TestPlanStartsMesh(t *testing.T) {
 
 	checkPlans(t, map[string]planCase{
 		"only control nodes start": {
-			change: func(w *world) { w.Status = status{}; w.stop("a", "b", "p") },
+			change: func(w *planInput) { w.Status = status{}; w.stop("a", "b", "p") },
 			steps:  []string{"together start_control a b"},
 		},
 		"a node that must rejoin starts unchanged": {
-			change: func(w *world) { w.Status = status{}; w.stop("a", "b", "p"); w.move("b", "c", "p") },
+			change: func(w *planInput) { w.Status = status{}; w.stop("a", "b", "p"); w.move("b", "c", "p") },
 			steps:  []string{"together start_control a", "together resume b"},
 		},
 		"nothing stops or joins": {
-			change: func(w *world) { w.Status = status{}; w.reconfigure("a", "p"); w.addHost("d control") },
+			change: func(w *planInput) { w.Status = status{}; w.reconfigure("a", "p"); w.addHost("d control") },
 		},
 	})
 }
@@ -152,7 +154,7 @@ func TestPlanRefusesForeignMachinesAndProfiles(t *testing.T) {
 
 	checkPlans(t, map[string]planCase{
 		"every unsuitable machine": {
-			change: func(w *world) {
+			change: func(w *planInput) {
 				w.Machines["a"].Node.Name = "other"
 				w.Machines["b"].Node.MeshID = "m-2"
 				w.Machines["p"] = &machine{HasData: true}
@@ -161,39 +163,39 @@ func TestPlanRefusesForeignMachinesAndProfiles(t *testing.T) {
 				"p: p.test already runs iapmesh"},
 		},
 		"another trust domain": {
-			change:   func(w *world) { w.Spec.TrustDomain = "other.example.com" },
+			change:   func(w *planInput) { w.Spec.TrustDomain = "other.example.com" },
 			refusals: []string{"mesh: prod.json is for mesh.example.com, not other.example.com."},
 		},
 		"a profile without nodes": {
-			change:   func(w *world) { w.rebuild("a", "b", "c", "p") },
+			change:   func(w *planInput) { w.rebuild("a", "b", "c", "p") },
 			refusals: []string{"mesh: prod.json exists, but no machine has a node."},
 		},
 		"the nodes may be on unreachable machines": {
-			change:   func(w *world) { w.rebuild("b", "c", "p"); delete(w.Machines, "a") },
+			change:   func(w *planInput) { w.rebuild("b", "c", "p"); delete(w.Machines, "a") },
 			refusals: []string{"mesh: Nothing was changed."},
 		},
 		"another state's node in another region": {
-			change:   func(w *world) { w.Machines["p"].Owner = "other"; w.move("p") },
+			change:   func(w *planInput) { w.Machines["p"].Owner = "other"; w.move("p") },
 			refusals: []string{"p: it has joined in region eu with the roles proxy."},
 		},
 		"revoked": {
-			change:   func(w *world) { w.setState("p", revoked, time.Hour); w.reconfigure("a") },
+			change:   func(w *planInput) { w.setState("p", revoked, time.Hour); w.reconfigure("a") },
 			refusals: []string{"p: in the mesh, this node is revoked."},
 			steps:    []string{"once claim_machine p"},
 		},
 		"quarantined, and the machine looks empty": {
-			change:   func(w *world) { w.setState("p", quarantined, time.Hour); w.rebuild("p") },
+			change:   func(w *planInput) { w.setState("p", quarantined, time.Hour); w.rebuild("p") },
 			refusals: []string{"p: in the mesh, this node is quarantined."},
 		},
 		"unknown to the mesh": {
-			change:   func(w *world) { w.Machines["p"].Node.NodeID = "n-other" },
+			change:   func(w *planInput) { w.Machines["p"].Node.NodeID = "n-other" },
 			refusals: []string{"p: in the mesh, this node is unknown."},
 			steps:    []string{"once claim_machine p"},
 		},
 	})
 }
 
-func TestPlanPreventsLosses(t *testing.T) {
+func TestPlanProtectsLastControlNodeAndAuditLog(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	const (
@@ -202,66 +204,66 @@ func TestPlanPreventsLosses(t *testing.T) {
 	)
 	small := []string{"a control", "p proxy"}
 	twoLogs := []string{"a aggregator", "b aggregator", "c control"}
-	dropAggregator := func(w *world) { w.Spec.Nodes["a"].Roles = []string{"proxy"} }
+	dropAggregator := func(w *planInput) { w.Spec.Nodes["a"].Roles = []string{"proxy"} }
 
 	checkPlans(t, map[string]planCase{
 		"the only control node moves": {
-			hosts: small, change: func(w *world) { w.move("a") }, refusals: []string{onlyControl},
+			hosts: small, change: func(w *planInput) { w.move("a") }, refusals: []string{onlyControl},
 		},
 		"the only control node was rebuilt": {
-			hosts: small, change: func(w *world) { w.rebuild("a") }, refusals: []string{onlyControl},
+			hosts: small, change: func(w *planInput) { w.rebuild("a") }, refusals: []string{onlyControl},
 		},
 		"a control node that has left does not count": {
 			hosts:    small,
-			change:   func(w *world) { w.move("a"); w.addMember("old control"); w.setState("old", left, 0) },
+			change:   func(w *planInput) { w.move("a"); w.addMember("old control"); w.setState("old", left, 0) },
 			refusals: []string{onlyControl},
 		},
 		"a new proxy does not count": {
 			hosts:    small,
-			change:   func(w *world) { w.move("a"); w.addHost("q proxy") },
+			change:   func(w *planInput) { w.move("a"); w.addHost("q proxy") },
 			refusals: []string{onlyControl},
 		},
 		"a new control node joins first": {
 			hosts:  small,
-			change: func(w *world) { w.move("a"); w.addHost("b control") },
+			change: func(w *planInput) { w.move("a"); w.addHost("b control") },
 			steps:  []string{"in_turn join_mesh b", "in_turn rejoin a"},
 		},
 		"another module has a control node": {
 			hosts:  small,
-			change: func(w *world) { w.move("a"); w.addMember("guest control") },
+			change: func(w *planInput) { w.move("a"); w.addMember("guest control") },
 			steps:  []string{"in_turn rejoin a"},
 		},
 		"a proxy moves beside the only control node": {
-			hosts: small, change: func(w *world) { w.move("p") }, steps: []string{"in_turn rejoin p"},
+			hosts: small, change: func(w *planInput) { w.move("p") }, steps: []string{"in_turn rejoin p"},
 		},
 
 		"the only aggregator loses its role": {change: dropAggregator, refusals: []string{onlyLog}},
 		"the only aggregator was rebuilt": {
-			change: func(w *world) { w.rebuild("a") }, refusals: []string{onlyLog},
+			change: func(w *planInput) { w.rebuild("a") }, refusals: []string{onlyLog},
 		},
 		"the only aggregator moves with its log": {
-			change: func(w *world) { w.move("a") },
+			change: func(w *planInput) { w.move("a") },
 			steps:  []string{"in_turn keep_log a", "in_turn rejoin a"},
 		},
 		"a log in a bucket cannot move": {
-			change:   func(w *world) { w.move("a"); w.Machines["a"].HasBucket = true },
+			change:   func(w *planInput) { w.move("a"); w.Machines["a"].HasBucket = true },
 			refusals: []string{onlyLog},
 		},
 		"a new aggregator has no records yet": {
-			change:   func(w *world) { dropAggregator(w); w.addHost("d aggregator") },
+			change:   func(w *planInput) { dropAggregator(w); w.addHost("d aggregator") },
 			refusals: []string{onlyLog},
 		},
 		"another aggregator runs": {hosts: twoLogs, change: dropAggregator, steps: []string{"in_turn rejoin a"}},
 		"the other aggregator is down": {
-			hosts: twoLogs, change: func(w *world) { dropAggregator(w); w.silence("b") }, refusals: []string{onlyLog},
+			hosts: twoLogs, change: func(w *planInput) { dropAggregator(w); w.markDown("b") }, refusals: []string{onlyLog},
 		},
 		"both aggregators go, and one loss is accepted": {
 			hosts:    twoLogs,
-			change:   func(w *world) { w.rebuild("a", "b"); w.AcceptedLosses = []string{"b"} },
+			change:   func(w *planInput) { w.rebuild("a", "b"); w.AcceptedLosses = []string{"b"} },
 			refusals: []string{onlyLog},
 		},
 		"the loss is accepted": {
-			change: func(w *world) { dropAggregator(w); w.AcceptedLosses = []string{"a"} },
+			change: func(w *planInput) { dropAggregator(w); w.AcceptedLosses = []string{"a"} },
 			steps:  []string{"in_turn rejoin a"},
 		},
 		"both losses at once": {
@@ -270,55 +272,55 @@ func TestPlanPreventsLosses(t *testing.T) {
 	}, routineSteps...)
 }
 
-func TestPlanChangesHosts(t *testing.T) {
+func TestPlanAppliesHostChanges(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	checkPlans(t, map[string]planCase{
-		"no change": {change: func(*world) {}},
+		"no change": {change: func(*planInput) {}},
 		"nodes restart one at a time": {
-			change: func(w *world) { w.reconfigure("a", "b", "c", "p") },
+			change: func(w *planInput) { w.reconfigure("a", "b", "c", "p") },
 			steps:  []string{"in_turn restart a b c p"},
 		},
 		"nodes that are down restart first": {
-			change: func(w *world) {
+			change: func(w *planInput) {
 				w.reconfigure("a", "b", "c", "p")
-				w.silence("p")
+				w.markDown("p")
 				w.member("c").Unreached = true
 			},
 			steps: []string{"in_turn restart c p a b"},
 		},
 		"an unreachable machine is skipped": {
-			change: func(w *world) { w.reconfigure("a", "b"); delete(w.Machines, "b") },
+			change: func(w *planInput) { w.reconfigure("a", "b"); delete(w.Machines, "b") },
 			steps:  []string{"in_turn restart a"},
 		},
 		"stopped and unfinished nodes start together": {
-			change: func(w *world) { w.stop("b"); w.Machines["c"].Pending = true; w.reconfigure("b", "c") },
+			change: func(w *planInput) { w.stop("b"); w.Machines["c"].Pending = true; w.reconfigure("b", "c") },
 			steps:  []string{"together start_node b c", "together finish b c"},
 		},
 		"new join addresses need no restart": {
-			change: func(w *world) { w.Machines["a"].SameYAML, w.Machines["p"].SameYAML = false, false },
+			change: func(w *planInput) { w.Machines["a"].SameYAML, w.Machines["p"].SameYAML = false, false },
 			steps:  []string{"together refresh a p"},
 		},
 		"adding the aggregator role needs no rejoin": {
-			change: func(w *world) { w.Spec.Nodes["p"].Roles = []string{"aggregator", "proxy"}; w.reconfigure("p") },
+			change: func(w *planInput) { w.Spec.Nodes["p"].Roles = []string{"aggregator", "proxy"}; w.reconfigure("p") },
 			steps:  []string{"in_turn grant_aggregator p", "in_turn restart p"},
 		},
 		"adding the control role needs a rejoin": {
-			change: func(w *world) { w.Spec.Nodes["p"].Roles = []string{"control", "proxy"} },
+			change: func(w *planInput) { w.Spec.Nodes["p"].Roles = []string{"control", "proxy"} },
 			steps:  []string{"in_turn rejoin p"},
 		},
 		"an aggregator that has left returns with its log": {
-			change: func(w *world) { w.setState("a", left, time.Hour) },
+			change: func(w *planInput) { w.setState("a", left, time.Hour) },
 			steps:  []string{"in_turn keep_log a", "in_turn come_back a"},
 		},
 		"a new machine takes the name of a revoked node": {
-			change: func(w *world) { w.setState("p", revoked, -time.Hour); w.rebuild("p") },
+			change: func(w *planInput) { w.setState("p", revoked, -time.Hour); w.rebuild("p") },
 			steps:  []string{"together join_mesh p"},
 		},
 		"a module joins another module's mesh": {
 			hosts:  []string{},
-			change: func(w *world) { w.Spec.TrustDomain = ""; w.addMember("a control"); w.addHost("p proxy") },
+			change: func(w *planInput) { w.Spec.TrustDomain = ""; w.addMember("a control"); w.addHost("p proxy") },
 			steps:  []string{"together join_mesh p"},
 		},
 	}, routineSteps...)
@@ -331,7 +333,7 @@ func TestPlanAddsNodesBeforeStoppingAny(t *testing.T) {
 	checkPlans(t, map[string]planCase{"every kind of step": {
 		hosts: []string{"moved control aggregator", "rebuilt control", "changed control", "stopped proxy",
 			"departed proxy", "stale proxy", "promoted proxy"},
-		change: func(w *world) {
+		change: func(w *planInput) {
 			w.move("moved")
 			w.rebuild("rebuilt")
 			w.reconfigure("changed", "promoted")

@@ -10,15 +10,15 @@ import (
 )
 
 // withControlNodes returns a mesh with the voters c1, c2 and so on, and the proxy p.
-func withControlNodes(n int) *world {
+func withControlNodes(n int) *planInput {
 	hosts := []string{"p proxy"}
 	for i := range n {
 		hosts = append(hosts, fmt.Sprintf("c%d control", i+1))
 	}
-	return newWorld(hosts...)
+	return newPlanInput(hosts...)
 }
 
-func useEtcd(w *world) {
+func useEtcd(w *planInput) {
 	w.Status.Engine.Name = "etcd"
 	for _, node := range w.Status.Nodes {
 		node.Voter = false
@@ -28,41 +28,41 @@ func useEtcd(w *world) {
 func TestNeededForQuorum(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	needs(t, "jq")
+	requirePrograms(t, "jq")
 
 	for name, tc := range map[string]struct {
 		controls int
-		change   func(*world)
+		change   func(*planInput)
 		stop     string
 		waitsFor string // the nodes that the reason names; empty if the node may stop
 	}{
-		"only voter":          {1, func(*world) {}, "c1", ""},
-		"two voters, both up": {2, func(*world) {}, "c1", ""},
-		"three, all up":       {3, func(*world) {}, "c1", ""},
-		"three, one down":     {3, func(w *world) { w.silence("c3") }, "c1", "c3"},
-		"three, two down":     {3, func(w *world) { w.silence("c2", "c3") }, "c1", "c2, c3"},
-		"four, one down":      {4, func(w *world) { w.silence("c4") }, "c1", "c4"},
-		"five, one down":      {5, func(w *world) { w.silence("c5") }, "c1", ""},
-		"five, two down":      {5, func(w *world) { w.silence("c4", "c5") }, "c1", "c4, c5"},
-		"seven, two down":     {7, func(w *world) { w.silence("c6", "c7") }, "c1", ""},
-		"seven, three down":   {7, func(w *world) { w.silence("c5", "c6", "c7") }, "c1", "c5, c6, c7"},
+		"only voter":          {1, func(*planInput) {}, "c1", ""},
+		"two voters, both up": {2, func(*planInput) {}, "c1", ""},
+		"three, all up":       {3, func(*planInput) {}, "c1", ""},
+		"three, one down":     {3, func(w *planInput) { w.markDown("c3") }, "c1", "c3"},
+		"three, two down":     {3, func(w *planInput) { w.markDown("c2", "c3") }, "c1", "c2, c3"},
+		"four, one down":      {4, func(w *planInput) { w.markDown("c4") }, "c1", "c4"},
+		"five, one down":      {5, func(w *planInput) { w.markDown("c5") }, "c1", ""},
+		"five, two down":      {5, func(w *planInput) { w.markDown("c4", "c5") }, "c1", "c4, c5"},
+		"seven, two down":     {7, func(w *planInput) { w.markDown("c6", "c7") }, "c1", ""},
+		"seven, three down":   {7, func(w *planInput) { w.markDown("c5", "c6", "c7") }, "c1", "c5, c6, c7"},
 
-		"the voter that is down":          {3, func(w *world) { w.silence("c3") }, "c3", ""},
-		"a proxy":                         {3, func(w *world) { w.silence("c3") }, "p", ""},
-		"a proxy is down":                 {3, func(w *world) { w.silence("p") }, "c1", ""},
-		"the leader cannot reach a voter": {3, func(w *world) { w.member("c3").Unreached = true }, "c1", "c3"},
-		"a non-voter is down": {4, func(w *world) {
+		"the voter that is down":          {3, func(w *planInput) { w.markDown("c3") }, "c3", ""},
+		"a proxy":                         {3, func(w *planInput) { w.markDown("c3") }, "p", ""},
+		"a proxy is down":                 {3, func(w *planInput) { w.markDown("p") }, "c1", ""},
+		"the leader cannot reach a voter": {3, func(w *planInput) { w.member("c3").Unreached = true }, "c1", "c3"},
+		"a non-voter is down": {4, func(w *planInput) {
 			w.member("c4").Voter, w.member("c4").Live = false, false
 		}, "c1", ""},
-		"non-voters do not replace a voter": {5, func(w *world) {
+		"non-voters do not replace a voter": {5, func(w *planInput) {
 			w.member("c4").Voter, w.member("c5").Voter = false, false
-			w.silence("c3")
+			w.markDown("c3")
 		}, "c1", "c3"},
-		"a non-voter": {4, func(w *world) { w.member("c4").Voter = false; w.silence("c3") }, "c4", ""},
+		"a non-voter": {4, func(w *planInput) { w.member("c4").Voter = false; w.markDown("c3") }, "c4", ""},
 
-		"etcd, another node is up": {3, func(w *world) { useEtcd(w); w.silence("c3") }, "c1", ""},
-		"etcd, last node up":       {3, func(w *world) { useEtcd(w); w.silence("c2", "c3") }, "c1", "c2, c3"},
-		"etcd, former members": {3, func(w *world) {
+		"etcd, another node is up": {3, func(w *planInput) { useEtcd(w); w.markDown("c3") }, "c1", ""},
+		"etcd, last node up":       {3, func(w *planInput) { useEtcd(w); w.markDown("c2", "c3") }, "c1", "c2, c3"},
+		"etcd, former members": {3, func(w *planInput) {
 			useEtcd(w)
 			w.setState("c2", iapmeshv1.NodeState_NODE_STATE_LEFT, 0)
 			w.setState("c3", iapmeshv1.NodeState_NODE_STATE_REVOKED, 0)
@@ -87,20 +87,20 @@ func TestNeededForQuorum(t *testing.T) {
 func TestHasEnoughVoters(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	needs(t, "jq")
+	requirePrograms(t, "jq")
 
 	for name, tc := range map[string]struct {
 		controls, voters int
-		change           func(*world)
+		change           func(*planInput)
 		want             bool
 	}{
-		"one of two":          {2, 1, func(*world) {}, true},
-		"two of three":        {3, 2, func(*world) {}, false},
-		"three of three":      {3, 3, func(*world) {}, true},
-		"three of four":       {4, 3, func(*world) {}, true},
-		"a candidate is down": {3, 1, func(w *world) { w.silence("c3") }, true},
-		"below the maximum":   {control.MaxVoters + 2, control.MaxVoters - 1, func(*world) {}, false},
-		"at the maximum":      {control.MaxVoters + 2, control.MaxVoters, func(*world) {}, true},
+		"one of two":          {2, 1, func(*planInput) {}, true},
+		"two of three":        {3, 2, func(*planInput) {}, false},
+		"three of three":      {3, 3, func(*planInput) {}, true},
+		"three of four":       {4, 3, func(*planInput) {}, true},
+		"a candidate is down": {3, 1, func(w *planInput) { w.markDown("c3") }, true},
+		"below the maximum":   {control.MaxVoters + 2, control.MaxVoters - 1, func(*planInput) {}, false},
+		"at the maximum":      {control.MaxVoters + 2, control.MaxVoters, func(*planInput) {}, true},
 		"etcd":                {3, 0, useEtcd, true},
 	} {
 		t.Run(name, func(t *testing.T) {

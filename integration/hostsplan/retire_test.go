@@ -14,21 +14,21 @@ import (
 // retire runs the step that precedes the destruction of a host's machine. See rollout.run.
 func (r *rollout) retire(name, wantError string, env ...string) []string {
 	r.t.Helper()
-	alone := *r.world
-	alone.Spec.Nodes = map[string]*host{name: r.world.Spec.Nodes[name]}
+	alone := *r.input
+	alone.Spec.Nodes = map[string]*host{name: r.input.Spec.Nodes[name]}
 
-	stopped := *r.world
-	stopped.Machines = maps.Clone(r.world.Machines)
+	stopped := *r.input
+	stopped.Machines = maps.Clone(r.input.Machines)
 	delete(stopped.Machines, name)
-	stopped.silence(name)
+	stopped.markDown(name)
 	r.after(name, "stop", &stopped)
 
-	one := rollout{t: r.t, dir: r.dir, world: &alone, command: "retire"}
+	one := rollout{t: r.t, dir: r.dir, input: &alone, command: "retire"}
 	return one.run(wantError, append(env, "TMPDIR="+r.dir)...)
 }
 
-func cutLinkBetween(names ...string) func(*world) {
-	return func(w *world) {
+func cutLinkBetween(names ...string) func(*planInput) {
+	return func(w *planInput) {
 		for _, name := range names {
 			w.Status.Warnings = append(w.Status.Warnings, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_NODE_UNREACHED, Subject: w.member(name).Node.Id})
@@ -42,20 +42,20 @@ func TestRetireStopsNodeUnlessMeshNeedsIt(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		host   string
-		change func(*world)
+		change func(*planInput)
 		env    []string
 		want   []string
 		fails  string
 	}{
-		"a follower": {host: "b", change: func(*world) {}, want: []string{"b stop"}},
-		"the leader": {host: "b", change: func(w *world) { w.member("b").Leader = true },
+		"a follower": {host: "b", change: func(*planInput) {}, want: []string{"b stop"}},
+		"the leader": {host: "b", change: func(w *planInput) { w.member("b").Leader = true },
 			want: []string{"iapmesh control transfer", "b stop"}},
-		"the only proxy": {host: "p", change: func(*world) {}, want: []string{"p stop"}},
-		"another control node is down": {host: "b", change: func(w *world) { w.silence("c") },
+		"the only proxy": {host: "p", change: func(*planInput) {}, want: []string{"p stop"}},
+		"another control node is down": {host: "b", change: func(w *planInput) { w.markDown("c") },
 			fails: "its machine is not replaced. The mesh needs it for its quorum"},
-		"the other proxy is down": {host: "p", change: func(w *world) { w.addMember("q proxy").Live = false },
+		"the other proxy is down": {host: "p", change: func(w *planInput) { w.addMember("q proxy").Live = false },
 			fails: "It is the last proxy for users while these proxies are down: q"},
-		"only a site's proxy is down": {host: "p", want: []string{"p stop"}, change: func(w *world) {
+		"only a site's proxy is down": {host: "p", want: []string{"p stop"}, change: func(w *planInput) {
 			site := w.addMember("q proxy")
 			site.Live, site.Node.Private = false, true
 		}},
@@ -63,20 +63,20 @@ func TestRetireStopsNodeUnlessMeshNeedsIt(t *testing.T) {
 			fails: "while these control nodes are unreachable: a, c"},
 		"a voter at a cut link":  {host: "a", change: cutLinkBetween("a", "c"), want: []string{"a stop"}},
 		"a proxy and a cut link": {host: "p", change: cutLinkBetween("a", "c"), want: []string{"p stop"}},
-		"the user insists": {host: "b", change: func(w *world) { w.silence("c") },
+		"the user insists": {host: "b", change: func(w *planInput) { w.markDown("c") },
 			env: []string{"IAPMESH_FORGET=b"}},
 
-		"the node has been removed": {host: "b", change: func(w *world) { w.rebuild("b") }},
-		"the machine is gone": {host: "b", change: func(w *world) {
+		"the node has been removed": {host: "b", change: func(w *planInput) { w.rebuild("b") }},
+		"the machine is gone": {host: "b", change: func(w *planInput) {
 			delete(w.Machines, "b")
-			w.silence("b")
+			w.markDown("b")
 		}},
-		"only SSH is down": {host: "b", change: func(w *world) { delete(w.Machines, "b") },
+		"only SSH is down": {host: "b", change: func(w *planInput) { delete(w.Machines, "b") },
 			fails: "its node still runs. Repair SSH"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			w := usualMesh()
+			w := defaultMesh()
 			tc.change(w)
 
 			wantCalls(t, newRollout(t, w).retire(tc.host, tc.fails, tc.env...), tc.want...)
@@ -87,12 +87,12 @@ func TestRetireStopsNodeUnlessMeshNeedsIt(t *testing.T) {
 func TestRetireRestartsNodeIfMeshLosesItsLeader(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	w := usualMesh()
+	w := defaultMesh()
 	w.Spec.Nodes = map[string]*host{"b": w.Spec.Nodes["b"]}
 
 	r := newRollout(t, w)
 	r.command = "retire"
-	r.after("b", "stop", &world{})
+	r.after("b", "stop", &planInput{})
 
 	wantCalls(t, r.run("its machine is not replaced", "TMPDIR="+r.dir), "b stop", "b start")
 }
@@ -100,7 +100,7 @@ func TestRetireRestartsNodeIfMeshLosesItsLeader(t *testing.T) {
 func TestRetireNeedsProfile(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	r := newRollout(t, usualMesh())
+	r := newRollout(t, defaultMesh())
 	must.Do(t, os.Remove(filepath.Join(r.dir, "prod.json")))
 
 	wantCalls(t, r.retire("b", "there is no profile"))
@@ -110,7 +110,7 @@ func TestRetireNeedsProfile(t *testing.T) {
 func TestRetireKeepsQuorumWithoutFailingAfterAnotherNodeStopped(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	r := newRollout(t, usualMesh())
+	r := newRollout(t, defaultMesh())
 
 	r.retire("a", "")
 	wantCalls(t, r.retire("b", ""), "a stop")

@@ -29,15 +29,15 @@ const oldestPin = "000aff0000000000000000000000000000000000000000000000000000800
 type rollout struct {
 	t       *testing.T
 	dir     string
-	world   *world
+	input   *planInput
 	command string // subcommand of mesh.sh
 }
 
-func newRollout(t *testing.T, w *world) *rollout {
+func newRollout(t *testing.T, w *planInput) *rollout {
 	t.Helper()
-	needs(t, "bash", "jq", "gzip")
+	requirePrograms(t, "bash", "jq", "gzip")
 
-	r := &rollout{t: t, dir: t.TempDir(), world: w, command: "rollout"}
+	r := &rollout{t: t, dir: t.TempDir(), input: w, command: "rollout"}
 	w.Spec.Profile = filepath.Join(r.dir, "prod.json")
 	if w.Profile != nil {
 		r.write("prod.json", must.Get(json.Marshal(w.Profile)))
@@ -55,7 +55,7 @@ func newRollout(t *testing.T, w *world) *rollout {
 	}
 	r.write("routes", fmt.Appendf(nil, `{"resources": %s}`, must.Get(json.Marshal(routes))))
 
-	r.writeWorld(".", w)
+	r.writeState(".", w)
 	return r
 }
 
@@ -64,7 +64,7 @@ func (r *rollout) write(name string, content []byte) {
 	must.Do(r.t, os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, content, 0o600))
 }
 
-func (r *rollout) writeWorld(dir string, w *world) {
+func (r *rollout) writeState(dir string, w *planInput) {
 	r.write(dir+"/status", must.Get(json.Marshal(w.Status)))
 	for name, facts := range w.Machines {
 		r.write(dir+"/"+name+".json", must.Get(json.Marshal(facts)))
@@ -73,7 +73,9 @@ func (r *rollout) writeWorld(dir string, w *world) {
 
 // after makes the fake machines and mesh report the state w once the given function of node.sh has run on
 // the host.
-func (r *rollout) after(host, function string, w *world) { r.writeWorld("after/"+host+"."+function, w) }
+func (r *rollout) after(host, function string, w *planInput) {
+	r.writeState("after/"+host+"."+function, w)
+}
 
 // run runs mesh.sh and returns the calls that change a machine or the mesh. The script must fail with
 // wantError, or succeed if wantError is empty.
@@ -81,7 +83,7 @@ func (r *rollout) run(wantError string, env ...string) []string {
 	r.t.Helper()
 	var packed bytes.Buffer
 	zip := gzip.NewWriter(&packed)
-	must.Do(r.t, json.NewEncoder(zip).Encode(r.world.Spec), zip.Close())
+	must.Do(r.t, json.NewEncoder(zip).Encode(r.input.Spec), zip.Close())
 
 	cmd := exec.CommandContext(r.t.Context(), "bash", filepath.Join(copyScripts(r.t), "mesh.sh"), r.command)
 	cmd.Dir = r.dir
@@ -107,22 +109,22 @@ func wantCalls(t *testing.T, got []string, want ...string) {
 }
 
 // prepareRejoinCalls returns the calls that must succeed before a node leaves the mesh in order to rejoin.
-func preparesRejoin(host string) []string {
+func prepareRejoinCalls(host string) []string {
 	return []string{host + " check_rejoin", host + " generate_key " + oldestPin, "iapmesh key issue"}
 }
 
 // rejoinCalls returns the calls that rejoin a host after its node has left and its new key has been issued.
-func comesBack(host string) (calls []string) {
+func rejoinCalls(host string) (calls []string) {
 	for _, function := range []string{"clear_data", "prepare", "update", "use_key", "start", "await_ready"} {
 		calls = append(calls, host+" "+function)
 	}
 	return calls
 }
 
-func TestRolloutTransfersLeadAndRestartsInTurn(t *testing.T) {
+func TestRolloutTransfersLeadershipAndRestartsNodesSequentially(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	w := usualMesh()
+	w := defaultMesh()
 	w.member("b").Leader = true
 	w.reconfigure("a", "b")
 
@@ -135,21 +137,21 @@ func TestRolloutChecksLiveQuorumBeforeStoppingVoter(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	for name, tc := range map[string]struct {
-		change func(*world, ...string)
+		change func(*planInput, ...string)
 		want   []string
 	}{
-		"restart": {(*world).reconfigure, []string{"a update", "a await_ready", "b renew_files"}},
-		"rejoin":  {(*world).move, append(preparesRejoin("b"), "a update", "a await_ready")},
+		"restart": {(*planInput).reconfigure, []string{"a update", "a await_ready", "b renew_files"}},
+		"rejoin":  {(*planInput).move, append(prepareRejoinCalls("b"), "a update", "a await_ready")},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			w := usualMesh()
+			w := defaultMesh()
 			w.reconfigure("a")
 			tc.change(w, "b")
 			r := newRollout(t, w)
 
 			// The plan is made while all voters are up.
-			w.silence("c")
+			w.markDown("c")
 			r.after("a", "await_ready", w)
 
 			wantCalls(t, r.run("needs it for its quorum while these control nodes are down: c"), tc.want...)
@@ -161,11 +163,11 @@ func TestRolloutChangesNothingAfterRefusal(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	for want, change := range map[string]func(*world){
-		"the audit log would be lost with a":   func(w *world) { w.rebuild("a") },
-		"p: in the mesh, this node is revoked": func(w *world) { w.setState("p", revoked, 0) },
-		"p: p.test already has the node other": func(w *world) { w.Machines["p"].Node.Name = "other" },
-		"No mesh was created. Correct the cause, and apply again. Left out: a c\na: SSH to a.test": func(w *world) {
+	for want, change := range map[string]func(*planInput){
+		"the audit log would be lost with a":   func(w *planInput) { w.rebuild("a") },
+		"p: in the mesh, this node is revoked": func(w *planInput) { w.setState("p", revoked, 0) },
+		"p: p.test already has the node other": func(w *planInput) { w.Machines["p"].Node.Name = "other" },
+		"No mesh was created. Correct the cause, and apply again. Left out: a c\na: SSH to a.test": func(w *planInput) {
 			w.beforeFirstApply()
 			delete(w.Machines, "a")
 			delete(w.Machines, "c")
@@ -173,7 +175,7 @@ func TestRolloutChangesNothingAfterRefusal(t *testing.T) {
 	} {
 		t.Run(want[:20], func(t *testing.T) {
 			t.Parallel()
-			w := usualMesh()
+			w := defaultMesh()
 			w.reconfigure("b")
 			change(w)
 
@@ -182,37 +184,37 @@ func TestRolloutChangesNothingAfterRefusal(t *testing.T) {
 	}
 }
 
-func TestRolloutAcceptsNamedLoss(t *testing.T) {
+func TestRolloutProceedsWhenAuditLogLossIsAccepted(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	w := usualMesh()
+	w := defaultMesh()
 	w.Spec.Nodes["a"].Roles = []string{"control"}
 	r := newRollout(t, w)
 
 	w.setState("a", left, 0)
 	r.after("a", "clear_data", w)
-	r.after("a", "start", usualMesh())
+	r.after("a", "start", defaultMesh())
 
-	wantCalls(t, r.run("", "IAPMESH_ACCEPT_LOSS=x,a"), slices.Concat(preparesRejoin("a"),
-		[]string{"iapmesh delete node"}, comesBack("a"))...)
+	wantCalls(t, r.run("", "IAPMESH_ACCEPT_LOSS=x,a"), slices.Concat(prepareRejoinCalls("a"),
+		[]string{"iapmesh delete node"}, rejoinCalls("a"))...)
 }
 
 // Each phase depends on the output of the previous phase: first a profile, and then a status.
 func TestRolloutCreatesMeshThenJoinsNodes(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	w := newWorld("a control", "p proxy")
+	w := newPlanInput("a control", "p proxy")
 	w.beforeFirstApply()
 	r := newRollout(t, w)
 
-	created := newWorld("a control")
+	created := newPlanInput("a control")
 	created.stop("a")
 	created.Machines["a"].HasProfile = true
 	r.write("created-profile", must.Get(json.Marshal(created.Profile)))
 	r.after("a", "start", created)
 	created.Status = status{}
 	r.after("a", "create", created)
-	r.after("p", "start", newWorld("a control", "p proxy"))
+	r.after("p", "start", newPlanInput("a control", "p proxy"))
 
 	wantCalls(t, r.run(""),
 		"a prepare", "a update", "a create "+trustDomain, "a print_profile",
@@ -224,14 +226,14 @@ func TestRolloutCreatesMeshThenJoinsNodes(t *testing.T) {
 func TestRolloutStartsStoppedMeshBeforeChangingIt(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	w := newWorld("a control", "p proxy")
+	w := newPlanInput("a control", "p proxy")
 	w.stop("a")
 	w.reconfigure("p")
 	w.Status = status{}
 	r := newRollout(t, w)
 	r.write("prod.json", fmt.Appendf(nil,
 		`{"mesh": %q, "trust_domain": %q, "control_nodes": []}`, meshID, trustDomain))
-	r.after("a", "start", newWorld("a control", "p proxy"))
+	r.after("a", "start", newPlanInput("a control", "p proxy"))
 
 	wantCalls(t, r.run(""), "a update", "a start", "a await_ready", "p update", "p await_ready")
 }
@@ -240,8 +242,8 @@ func TestRolloutStartsStoppedMeshBeforeChangingIt(t *testing.T) {
 func TestRolloutWithoutLeaderRejoinsNodeOnce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	edited := func() *world {
-		w := newWorld("a control", "p proxy")
+	edited := func() *planInput {
+		w := newPlanInput("a control", "p proxy")
 		w.move("p")
 		return w
 	}
@@ -263,13 +265,13 @@ func TestRolloutWithoutLeaderRejoinsNodeOnce(t *testing.T) {
 	r.after("p", "start", rejoined)
 
 	wantCalls(t, r.run(""), slices.Concat([]string{"a update", "a start", "a await_ready"},
-		preparesRejoin("p"), []string{"p leave"}, comesBack("p"))...)
+		prepareRejoinCalls("p"), []string{"p leave"}, rejoinCalls("p"))...)
 }
 
-func TestDestroyRevokesOthersAndEmptiesControlNodesLast(t *testing.T) {
+func TestDestroyRevokesForeignNodesAndUninstallsControlNodesLast(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	w := newWorld("a control", "p proxy", "taken proxy")
+	w := newPlanInput("a control", "p proxy", "taken proxy")
 	w.Machines["taken"].Owner = "other"
 	w.addMember("guest proxy")
 	r := newRollout(t, w)

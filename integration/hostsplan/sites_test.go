@@ -12,7 +12,7 @@ import (
 var siteHosts = []string{"a control aggregator", "p proxy", "s1 proxy", "s2 proxy"}
 
 // joinSite makes s1 and s2 the dial-out proxies of the region plant. They are private unless routes is empty.
-func (w *world) joinSite(routes string) {
+func (w *planInput) joinSite(routes string) {
 	for _, name := range []string{"s1", "s2"} {
 		h, node := w.Spec.Nodes[name], w.member(name).Node
 		h.Region, h.DialOut, h.MeshAddress, h.PrivateRoutes = "plant", true, "", routes
@@ -22,7 +22,7 @@ func (w *world) joinSite(routes string) {
 	}
 }
 
-func (w *world) editSite(edit func(*host)) {
+func (w *planInput) editSite(edit func(*host)) {
 	edit(w.Spec.Nodes["s1"])
 	edit(w.Spec.Nodes["s2"])
 }
@@ -30,8 +30,8 @@ func (w *world) editSite(edit func(*host)) {
 func setRoutes(routes string) func(*host) { return func(h *host) { h.PrivateRoutes = routes } }
 
 // siteWithNewRoutes returns a mesh whose private site has to rejoin.
-func siteWithNewRoutes() *world {
-	w := newWorld(siteHosts...)
+func siteWithNewRoutes() *planInput {
+	w := newPlanInput(siteHosts...)
 	w.joinSite("plant-*")
 	w.editSite(setRoutes("plant-*,lab-*"))
 	return w
@@ -42,36 +42,36 @@ func TestPlanChangesSites(t *testing.T) {
 	tier.LongWithoutRace(t)
 	const refused = "mesh: Nothing was changed: "
 	inTurn := []string{"in_turn rejoin s1 s2"}
-	site := func(routes string, change func(*world), steps []string, refusals ...string) planCase {
+	site := func(routes string, change func(*planInput), steps []string, refusals ...string) planCase {
 		return planCase{hosts: siteHosts, steps: steps, refusals: refusals,
-			change: func(w *world) { w.joinSite(routes); change(w) }}
+			change: func(w *planInput) { w.joinSite(routes); change(w) }}
 	}
-	both := func(edit func(*host)) func(*world) { return func(w *world) { w.editSite(edit) } }
+	both := func(edit func(*host)) func(*planInput) { return func(w *planInput) { w.editSite(edit) } }
 
 	checkPlans(t, map[string]planCase{
-		"an unchanged private site":  site("plant-*", func(*world) {}, nil),
-		"an unchanged dial-out site": site("", func(*world) {}, nil),
-		"an ordinary node with a route selector": site("", func(w *world) {
+		"an unchanged private site":  site("plant-*", func(*planInput) {}, nil),
+		"an unchanged dial-out site": site("", func(*planInput) {}, nil),
+		"an ordinary node with a route selector": site("", func(w *planInput) {
 			w.member("p").Node.RouteSelector = "shop"
 		}, nil),
 
 		"new private_routes":  site("plant-*", both(setRoutes("lab-*")), inTurn),
 		"dial_out is removed": site("plant-*", both(func(h *host) { h.DialOut = false }), inTurn),
-		"dial_out is added": site("plant-*", func(w *world) {
+		"dial_out is added": site("plant-*", func(w *planInput) {
 			w.member("s1").Node.Addresses.DialOut, w.member("s2").Node.Addresses.DialOut = false, false
 		}, inTurn),
-		"a proxy that is down rejoins first": site("plant-*", func(w *world) {
+		"a proxy that is down rejoins first": site("plant-*", func(w *planInput) {
 			w.editSite(setRoutes("lab-*"))
-			w.silence("s2")
+			w.markDown("s2")
 		}, []string{"in_turn rejoin s2 s1"}),
-		"an interrupted edit is repeated": site("plant-*", func(w *world) {
+		"an interrupted edit is repeated": site("plant-*", func(w *planInput) {
 			w.editSite(setRoutes("lab-*"))
 			w.setState("s2", left, 0)
 		}, []string{"in_turn come_back s2", "in_turn rejoin s1"}),
-		"a partial edit is reverted": site("plant-*", func(w *world) {
+		"a partial edit is reverted": site("plant-*", func(w *planInput) {
 			w.member("s1").Node.RouteSelector = "lab-*"
 		}, []string{"in_turn rejoin s1"}),
-		"another state's node has other routes": site("plant-*", func(w *world) {
+		"another state's node has other routes": site("plant-*", func(w *planInput) {
 			w.editSite(setRoutes("lab-*"))
 			w.Machines["s1"].Owner = "other"
 		}, nil, "s1: it has joined in region plant with the roles proxy, dial_out, private_routes plant-*."),
@@ -85,7 +85,7 @@ func TestPlanChangesSites(t *testing.T) {
 		"private in the same region": site("", both(setRoutes("plant-*")), nil,
 			refused+"s1 has private_routes, but region plant has nodes that are not private: s1, s2.",
 			refused+"s2 has private_routes"),
-		"private after -replace": site("", func(w *world) {
+		"private after -replace": site("", func(w *planInput) {
 			w.editSite(setRoutes("plant-*"))
 			w.setState("s1", left, 0)
 			w.setState("s2", left, 0)
@@ -93,7 +93,7 @@ func TestPlanChangesSites(t *testing.T) {
 		}, []string{"together join_mesh s1 s2"}),
 		"ordinary in the same region": site("plant-*", both(setRoutes("")), nil,
 			refused+"s1 has no private_routes, but region plant is private", refused+"s2 has no private_routes"),
-		"an ordinary proxy moves to a region that becomes private": site("plant-*", func(w *world) {
+		"an ordinary proxy moves to a region that becomes private": site("plant-*", func(w *planInput) {
 			w.move("p", "s1")
 		}, nil, refused+"p has no private_routes, but region us is private"),
 	}, routineSteps...)
@@ -103,43 +103,43 @@ func routeAt(name, region string) *resource.Route {
 	return &resource.Route{Name: name, Upstreams: []resource.Upstream{{Region: region}}}
 }
 
-func TestPlanKeepsRoutesOfSite(t *testing.T) {
+func TestPlanRefusesSelectorThatDropsSiteRoutes(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	const refused = "mesh: Nothing was changed: the new private_routes of site plant do not match these " +
 		"routes, which have upstreams there: "
 	inTurn := []string{"in_turn rejoin s1 s2"}
-	edit := func(change func(*world), steps []string, refusals ...string) planCase {
-		return planCase{hosts: siteHosts, steps: steps, refusals: refusals, change: func(w *world) {
+	edit := func(change func(*planInput), steps []string, refusals ...string) planCase {
+		return planCase{hosts: siteHosts, steps: steps, refusals: refusals, change: func(w *planInput) {
 			w.joinSite("plant-*,lab-*,shop")
 			w.Routes = []*resource.Route{routeAt("plant-a", "plant"), routeAt("lab-a", "plant"),
 				routeAt("shop", "eu"), routeAt("never-selected", "plant")}
 			change(w)
 		}}
 	}
-	both := func(routes string) func(*world) { return func(w *world) { w.editSite(setRoutes(routes)) } }
+	both := func(routes string) func(*planInput) { return func(w *planInput) { w.editSite(setRoutes(routes)) } }
 
 	checkPlans(t, map[string]planCase{
 		"every pattern is misspelled":    edit(both("Plant-*;lab-*"), nil, refused+"plant-a, lab-a."),
 		"one pattern is misspelled":      edit(both("plant-*,lba-*"), nil, refused+"lab-a."),
 		"the dropped route is elsewhere": edit(both("plant-*,lab-*"), inTurn),
-		"one host keeps the route": edit(func(w *world) { w.Spec.Nodes["s1"].PrivateRoutes = "plant-*" },
+		"one host keeps the route": edit(func(w *planInput) { w.Spec.Nodes["s1"].PrivateRoutes = "plant-*" },
 			[]string{"in_turn rejoin s1"}),
-		"another module's proxy keeps the route": edit(func(w *world) {
+		"another module's proxy keeps the route": edit(func(w *planInput) {
 			w.Spec.Nodes["s1"].PrivateRoutes = "plant-*"
 			delete(w.Spec.Nodes, "s2")
 		}, []string{"in_turn rejoin s1"}),
 	}, routineSteps...)
 }
 
-func TestSelectorsMatchAsInTheMesh(t *testing.T) {
+func TestJQRouteSelectorsMatchGoImplementation(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	needs(t, "jq")
+	requirePrograms(t, "jq")
 
 	tagged := routeAt("plant-a", "plant")
 	tagged.Tags = map[string]string{"env": "prod", "bare": "", "query": "a=b"}
-	w := &world{Routes: []*resource.Route{tagged, routeAt("lab", "plant")}}
+	w := &planInput{Routes: []*resource.Route{tagged, routeAt("lab", "plant")}}
 
 	for _, selector := range []string{"", "*", "plant-a", "plant", "plant-*", "Plant-*", "*-a", "x,plant-a", ",",
 		"tag:env=prod", "tag:env=test", "tag:env", "tag:bare", "tag:query=a=b", "tag:other", "tag:"} {
@@ -161,7 +161,7 @@ func TestRolloutRefusesMisspelledSelector(t *testing.T) {
 	wantCalls(t, newRollout(t, w).run("do not match these routes, which have upstreams there: plant-a"))
 }
 
-func TestRolloutRejoinsSiteInTurnAfterIssuingAllKeys(t *testing.T) {
+func TestRolloutIssuesAllKeysThenRejoinsSiteSequentially(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	r := newRollout(t, siteWithNewRoutes())
@@ -172,8 +172,8 @@ func TestRolloutRejoinsSiteInTurnAfterIssuingAllKeys(t *testing.T) {
 		r.after(name, "start", siteWithNewRoutes())
 	}
 
-	wantCalls(t, r.run(""), slices.Concat(preparesRejoin("s1"), preparesRejoin("s2"),
-		[]string{"s1 leave"}, comesBack("s1"), []string{"s2 leave"}, comesBack("s2"))...)
+	wantCalls(t, r.run(""), slices.Concat(prepareRejoinCalls("s1"), prepareRejoinCalls("s2"),
+		[]string{"s1 leave"}, rejoinCalls("s1"), []string{"s2 leave"}, rejoinCalls("s2"))...)
 }
 
 // The mistyped value affects only the last host, and another node is waiting to restart. Neither may stop.
@@ -195,7 +195,7 @@ func TestRolloutStopsNoNodeAfterMistypedValue(t *testing.T) {
 			w.reconfigure("p")
 
 			wantCalls(t, newRollout(t, w).run(tc.wantError, "REFUSED="+refused),
-				slices.Concat(preparesRejoin("s1"), preparesRejoin("s2")[:tc.calls])...)
+				slices.Concat(prepareRejoinCalls("s1"), prepareRejoinCalls("s2")[:tc.calls])...)
 		})
 	}
 }
@@ -206,20 +206,20 @@ func TestRolloutKeepsLastProxyOfSite(t *testing.T) {
 	const lastProxy = "It is the last proxy of site plant while these proxies are down: s2"
 
 	for name, tc := range map[string]struct {
-		change    func(*world)
+		change    func(*planInput)
 		wantError string
 		want      []string
 	}{
-		"rejoin":  {func(w *world) { w.editSite(setRoutes("lab-*")) }, lastProxy, preparesRejoin("s1")},
-		"restart": {func(w *world) { w.reconfigure("s1") }, lastProxy, []string{"s1 renew_files"}},
-		"the site's only host": {func(w *world) { w.reconfigure("s1"); delete(w.Spec.Nodes, "s2") }, "",
+		"rejoin":  {func(w *planInput) { w.editSite(setRoutes("lab-*")) }, lastProxy, prepareRejoinCalls("s1")},
+		"restart": {func(w *planInput) { w.reconfigure("s1") }, lastProxy, []string{"s1 renew_files"}},
+		"the site's only host": {func(w *planInput) { w.reconfigure("s1"); delete(w.Spec.Nodes, "s2") }, "",
 			[]string{"s1 update", "s1 await_ready"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			w := newWorld(siteHosts...)
+			w := newPlanInput(siteHosts...)
 			w.joinSite("plant-*")
-			w.silence("s2")
+			w.markDown("s2")
 			delete(w.Machines, "s2")
 			tc.change(w)
 

@@ -21,21 +21,21 @@ func variant(p profile, name string, change func(*profile)) profile {
 	return p
 }
 
-func TestOnlyARefusalOfTheUserEndsASession(t *testing.T) {
+func TestOnlyUserSpecificRefreshErrorsEndSession(t *testing.T) {
 	t.Parallel()
 
-	oauth := func(status int, code string) answer { return answer{status, `{"error":"` + code + `"}`} }
+	oauth := func(status int, code string) errorResponse { return errorResponse{status, `{"error":"` + code + `"}`} }
 	cases := []struct {
-		of      profile
-		refusal answer
-		ends    bool
+		provider profile
+		refusal  errorResponse
+		ends     bool
 	}{
 		{generic(), oauth(400, "invalid_request"), true}, // this is how Dex rejects a token
 		{generic(), oauth(400, "access_denied"), true},
 		{generic(), oauth(401, "unauthorized"), true},
 		{generic(), oauth(200, "bad_refresh_token"), true},
 		{auth0(), oauth(403, "mfa_required"), true},
-		{gitHub(), answer{401, `{"message":"Bad credentials"}`}, true},
+		{gitHub(), errorResponse{401, `{"message":"Bad credentials"}`}, true},
 		{generic(), oauth(400, "unauthorized_client"), false},
 		{generic(), oauth(400, "invalid_scope"), false},
 		{generic(), oauth(400, "server_error"), false},
@@ -43,27 +43,27 @@ func TestOnlyARefusalOfTheUserEndsASession(t *testing.T) {
 		{generic(), oauth(429, "too_many_requests"), false},
 		{generic(), oauth(503, "invalid_grant"), false},
 		{generic(), oauth(403, "Forbidden"), false}, // from a gateway in front of the provider
-		{generic(), answer{403, "<html>Request blocked: error=1020</html>"}, false},
-		{generic(), answer{200, "<html>Maintenance</html>"}, false},
-		{gitHub(), answer{403, `{"message":"API rate limit exceeded"}`}, false},
+		{generic(), errorResponse{403, "<html>Request blocked: error=1020</html>"}, false},
+		{generic(), errorResponse{200, "<html>Maintenance</html>"}, false},
+		{gitHub(), errorResponse{403, `{"message":"API rate limit exceeded"}`}, false},
 	}
 
 	var all []profile
 	for i, tc := range cases {
-		all = append(all, variant(tc.of, fmt.Sprint("case", i), func(p *profile) { p.refusal = tc.refusal }))
+		all = append(all, variant(tc.provider, fmt.Sprint("case", i), func(p *profile) { p.refusal = tc.refusal }))
 	}
 
 	c := newCompany(t, all)
-	users := c.everywhere("ana")
+	users := c.signInAtAllProviders("ana")
 	for _, u := range users {
 		u.at.change(func() { u.disabled = true })
 	}
 
-	c.until(time.Hour+step, func() {})
+	c.advanceTo(time.Hour+step, func() {})
 	for i, u := range users {
 		if ended := !u.fetches("any"); ended != cases[i].ends {
 			t.Errorf("%s, refresh response %v: session ended = %v, want the opposite",
-				cases[i].of.name, cases[i].refusal, ended)
+				cases[i].provider.name, cases[i].refusal, ended)
 		}
 	}
 }
@@ -80,7 +80,7 @@ func TestAutheliaDeletionEndsConnections(t *testing.T) {
 		streams = append(streams, u.connect("staff"))
 		s.change(func() { u.disabled = true })
 	}
-	c.until(time.Hour+2*step, func() {})
+	c.advanceTo(time.Hour+2*step, func() {})
 
 	if !streams[0].ends() {
 		t.Error("the deleted user's connection is still open, want it closed")
@@ -90,16 +90,16 @@ func TestAutheliaDeletionEndsConnections(t *testing.T) {
 	}
 }
 
-func TestAWrongClientSecretSignsNobodyOut(t *testing.T) {
+func TestWrongClientSecretKeepsSessionsAndWarns(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{auth0(), authelia(), authentik(), entra(), keycloak(), okta()})
-	c.doctorFindsTheSecrets(iapmeshv1.CheckResult_CHECK_RESULT_OK)
-	users := c.everywhere("ana")
+	c.awaitClientSecretChecks(iapmeshv1.CheckResult_CHECK_RESULT_OK)
+	users := c.signInAtAllProviders("ana")
 
 	for _, s := range c.servers {
 		s.change(func() { s.secret = "another" })
 	}
-	c.until(time.Hour+step, func() {})
+	c.advanceTo(time.Hour+step, func() {})
 
 	for _, u := range users {
 		if !u.fetches("staff") {
@@ -107,7 +107,7 @@ func TestAWrongClientSecretSignsNobodyOut(t *testing.T) {
 		}
 	}
 
-	c.doctorFindsTheSecrets(iapmeshv1.CheckResult_CHECK_RESULT_FINDING)
+	c.awaitClientSecretChecks(iapmeshv1.CheckResult_CHECK_RESULT_FINDING)
 	warnings := strings.Join(c.applyAgain(), "\n")
 	for _, s := range c.servers {
 		if !strings.Contains(warnings, "IdentityProvider/"+s.name+": users cannot sign in: its token endpoint answers") {
@@ -116,7 +116,7 @@ func TestAWrongClientSecretSignsNobodyOut(t *testing.T) {
 	}
 }
 
-func TestWhatARefreshLeavesOutComesBackThroughTheBrowser(t *testing.T) {
+func TestClaimsMissingFromRefreshAreRestoredByBrowserSignIn(t *testing.T) {
 	t.Parallel()
 	leavesOut := func(claim string, withoutIDToken bool) func(*profile) {
 		return func(p *profile) {
@@ -138,24 +138,24 @@ func TestWhatARefreshLeavesOutComesBackThroughTheBrowser(t *testing.T) {
 		}
 	}
 
-	needs := []string{"staff", "staff", "mail"}
+	routes := []string{"staff", "staff", "mail"}
 	c := newCompany(t, []profile{variant(generic(), "groups", leavesOut("groups", false)),
 		variant(generic(), "no-token", leavesOut("groups", true)), variant(generic(), "email", leavesOut("email", false))})
 
-	users, others := c.everywhere("ana"), map[*user]*connection{}
+	users, others := c.signInAtAllProviders("ana"), map[*user]*connection{}
 	for i, u := range users {
-		u.stream, others[u] = u.connect(needs[i]), u.connect("any")
+		u.stream, others[u] = u.connect(routes[i]), u.connect("any")
 	}
 
-	c.until(3*time.Hour, func() {
+	c.advanceTo(3*time.Hour, func() {
 		for i, u := range users {
-			if status, text := u.visit(needs[i]); status != http.StatusOK || u.forms() != 1 {
+			if status, text := u.visit(routes[i]); status != http.StatusOK || u.forms() != 1 {
 				t.Fatalf("%s: got status %d after %d login forms, want 200 after 1 form: %s", u, status, u.forms(), text)
 			}
 			if c.elapsed == time.Hour && !u.stream.open() {
 				t.Errorf("%s: the connection was closed while its token is still valid, want it open", u)
 			}
-			if c.elapsed == time.Hour+2*step && (u.fetches(needs[i]) || !u.stream.ends()) {
+			if c.elapsed == time.Hour+2*step && (u.fetches(routes[i]) || !u.stream.ends()) {
 				t.Errorf("%s: the old claim still grants access after session.recheck, want requests refused and the connection closed",
 					u)
 			}
@@ -169,9 +169,9 @@ func TestWhatARefreshLeavesOutComesBackThroughTheBrowser(t *testing.T) {
 	}
 }
 
-func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
+func TestUnverifiedEmailDoesNotMatchDomainRule(t *testing.T) {
 	t.Parallel()
-	says := func(more claims) func(*profile) {
+	withIDTokenClaims := func(more claims) func(*profile) {
 		return func(p *profile) {
 			first := p.idToken
 			p.idToken = func(g *grant, refresh bool) claims {
@@ -182,7 +182,7 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 		}
 	}
 
-	userInfoSays := func(all claims) func(*profile) {
+	withUserInfo := func(all claims) func(*profile) {
 		return func(p *profile) {
 			p.oidc += "\n  always_ask_userinfo: true"
 			p.idToken = func(g *grant, _ bool) claims { return claims{"email": g.email(), "groups": g.groups} }
@@ -191,10 +191,10 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 	}
 
 	c := newCompany(t, []profile{
-		variant(generic(), "standard", says(claims{"email_verified": false})),
-		variant(entra(), "entra", says(claims{"xms_edov": false})),
+		variant(generic(), "standard", withIDTokenClaims(claims{"email_verified": false})),
+		variant(entra(), "entra", withIDTokenClaims(claims{"xms_edov": false})),
 		variant(entra(), "no-token", func(p *profile) { // refreshes return no ID token, and userinfo lacks xms_edov
-			says(claims{"xms_edov": false})(p)
+			withIDTokenClaims(claims{"xms_edov": false})(p)
 			p.userInfo = func(g *grant) claims { return claims{"email": g.email(), "groups": g.groups} }
 			first := p.idToken
 			p.idToken = func(g *grant, refresh bool) claims {
@@ -204,10 +204,10 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 				return first(g, false)
 			}
 		}),
-		variant(generic(), "only-userinfo", userInfoSays(claims{"email_verified": false})),
-		variant(generic(), "no-answer", userInfoSays(claims{"too_long": strings.Repeat("x", 2<<20)})),
-		variant(google(), "private", says(claims{"hd": nil})),
-		variant(google(), "gmail", says(claims{"hd": nil, "email": "ana@gmail.com"})),
+		variant(generic(), "only-userinfo", withUserInfo(claims{"email_verified": false})),
+		variant(generic(), "no-answer", withUserInfo(claims{"too_long": strings.Repeat("x", 2<<20)})),
+		variant(google(), "private", withIDTokenClaims(claims{"hd": nil})),
+		variant(google(), "gmail", withIDTokenClaims(claims{"hd": nil, "email": "ana@gmail.com"})),
 	})
 
 	var users []*user
@@ -221,7 +221,7 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 		}
 	}
 
-	c.until(time.Hour+step, func() {})
+	c.advanceTo(time.Hour+step, func() {})
 	for _, u := range users {
 		if u.fetches("mail") {
 			t.Errorf("%s: the domain rule matches after a refresh, want the email to stay unverified", u)
@@ -231,13 +231,13 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 
 // Entra ID may report neither when the user authenticated, nor that it only recognized the browser's
 // session.
-func TestASilentSignInDoesNotRenewTheSecondFactor(t *testing.T) {
+func TestSilentSignInDoesNotRenewMFA(t *testing.T) {
 	t.Parallel()
-	never := func(p *profile) { p.offline = func(url.Values) bool { return false } }
-	c := newCompany(t, []profile{variant(entra(), "entra", never)})
+	noRefreshToken := func(p *profile) { p.offline = func(url.Values) bool { return false } }
+	c := newCompany(t, []profile{variant(entra(), "entra", noRefreshToken)})
 	u := c.signIn(c.servers[0], "ana", true)
 
-	c.until(2*time.Hour, func() { u.opens("any") })
+	c.advanceTo(2*time.Hour, func() { u.opens("any") })
 	if u.opens("mfa1") || !u.opens("mfa12") {
 		t.Errorf("%s: silent sign-ins changed the age of the MFA, want the 1h MFA route denied and the 12h MFA route allowed",
 			u)
@@ -248,7 +248,7 @@ func TestASilentSignInDoesNotRenewTheSecondFactor(t *testing.T) {
 	}
 }
 
-func TestAUserWhoMayNotHaveOfflineAccessSignsInWithout(t *testing.T) {
+func TestSignInRetriesWithoutOfflineAccessIfDenied(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{variant(keycloak(), "keycloak", func(p *profile) { p.oidc += "\n  access_type: offline" })})
 	if u := c.signIn(c.servers[0], "ana", false); u.forms() != 2 {
@@ -256,19 +256,19 @@ func TestAUserWhoMayNotHaveOfflineAccessSignsInWithout(t *testing.T) {
 	}
 }
 
-func TestUsingAnotherAccountEndsTheConnectionsOfTheFirst(t *testing.T) {
+func TestSwitchingAccountsClosesPreviousUserConnections(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{google(), samlProfiles()[0]})
-	users := c.everywhere("ana")
+	users := c.signInAtAllProviders("ana")
 
-	c.until(2*time.Hour, func() { // afterwards, the browsers have newer sessions than their connections
+	c.advanceTo(2*time.Hour, func() { // afterwards, the browsers have newer sessions than their connections
 		for _, u := range users {
 			u.opens("any")
 		}
 	})
 
 	for _, u := range users {
-		u.sitsDown("bob", false)
+		u.useNewAccount("bob", false)
 		other := c.mesh.In(region).URL(nodetest.EchoHost, "/.iapmesh/sign_in?account=other&rd="+u.address("any").Path)
 		if status, text := u.follow(u.browser.Get(t.Context(), other)); status != http.StatusOK || u.forms() != 1 {
 			t.Fatalf("%s: switching accounts: got status %d after %d login forms, want 200 after 1 form: %s",
@@ -278,12 +278,12 @@ func TestUsingAnotherAccountEndsTheConnectionsOfTheFirst(t *testing.T) {
 	}
 }
 
-func TestSigningOutAfterTheLastTokenEndsConnections(t *testing.T) {
+func TestSignOutAfterTokenExpiryClosesConnections(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{google()})
-	u := c.everywhere("ana")[0]
+	u := c.signInAtAllProviders("ana")[0]
 
-	c.until(2*time.Hour, func() {})
+	c.advanceTo(2*time.Hour, func() {})
 	if !u.stream.open() {
 		t.Fatalf("%s: the connection closed before the sign-out, want it open", u)
 	}
@@ -294,21 +294,21 @@ func TestSigningOutAfterTheLastTokenEndsConnections(t *testing.T) {
 	c.mesh.Eventually("the connection is closed", func() bool { return !u.stream.open() })
 }
 
-func TestAUserCannotAvoidChecksByDecliningARefreshToken(t *testing.T) {
+func TestDecliningRefreshTokenDoesNotAvoidRechecks(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{okta()})
-	c.everywhere("ana")
+	c.signInAtAllProviders("ana")
 
 	s := c.servers[0]
 	s.change(func() { s.offline = func(url.Values) bool { return false } }) // as if the user had removed the offline scope
-	u := c.everywhere("mallory")[0]
+	u := c.signInAtAllProviders("mallory")[0]
 
-	if c.until(time.Hour+2*step, func() {}); !u.stream.ends() {
+	if c.advanceTo(time.Hour+2*step, func() {}); !u.stream.ends() {
 		t.Errorf("%s: the connection is still open after session.recheck, want it closed", u)
 	}
 }
 
-func TestASignOutRevokesTheTokenOfGitHub(t *testing.T) {
+func TestSignOutRevokesGitHubToken(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{gitHub()})
 	u := c.signIn(c.servers[0], "ana", false)
@@ -319,12 +319,12 @@ func TestASignOutRevokesTheTokenOfGitHub(t *testing.T) {
 	})
 }
 
-func TestApplyWarnsOfWhatWillNotWork(t *testing.T) {
+func TestApplyWarnsAboutMisconfiguredProviders(t *testing.T) {
 	t.Parallel()
-	lists := func(entry string) func(*profile) {
+	withDiscovery := func(entry string) func(*profile) {
 		return func(p *profile) { p.discovery = strings.TrimSuffix(p.discovery, "}") + "," + entry + "}" }
 	}
-	sets := func(setting string) func(*profile) { return func(p *profile) { p.oidc = setting } }
+	withSetting := func(setting string) func(*profile) { return func(p *profile) { p.oidc = setting } }
 
 	all, want := profiles(), map[string]string{
 		"Route/github-mfa1": "it matches no user of github", "Route/google-mfa1": "it matches no user of google",
@@ -332,26 +332,26 @@ func TestApplyWarnsOfWhatWillNotWork(t *testing.T) {
 	}
 
 	for name, tc := range map[string]struct {
-		of     profile
-		change func(*profile)
-		want   string
+		provider profile
+		change   func(*profile)
+		want     string
 	}{
-		"hs256":     {authentik(), lists(`"id_token_signing_alg_values_supported":["HS256"]`), `only with "HS256": choose a signing key`},
-		"implicit":  {generic(), lists(`"response_types_supported":["id_token"]`), "enable the authorization code flow"},
-		"jwt":       {generic(), lists(`"token_endpoint_auth_methods_supported":["private_key_jwt"]`), "allow client_secret_basic"},
-		"grants":    {googleOffline(), lists(`"grant_types_supported":["authorization_code"]`), "does not support refresh tokens"},
+		"hs256":     {authentik(), withDiscovery(`"id_token_signing_alg_values_supported":["HS256"]`), `only with "HS256": choose a signing key`},
+		"implicit":  {generic(), withDiscovery(`"response_types_supported":["id_token"]`), "enable the authorization code flow"},
+		"jwt":       {generic(), withDiscovery(`"token_endpoint_auth_methods_supported":["private_key_jwt"]`), "allow client_secret_basic"},
+		"grants":    {googleOffline(), withDiscovery(`"grant_types_supported":["authorization_code"]`), "does not support refresh tokens"},
 		"keys":      {generic(), func(p *profile) { p.noKeys = true }, "users cannot sign in: its keys"},
-		"scope":     {generic(), sets("scopes: [openid, unknown]"), "it rejects one of the scopes"},
-		"offline":   {google(), sets("scopes: [openid, offline_access]"), "Google rejects offline_access"},
-		"teams":     {gitHub(), sets("scopes: [user]"), "without read:org"},
-		"claim":     {gitHub(), sets("email_claim: login"), "GitHub ignores"},
-		"authelia2": {authelia(), sets("scopes: [openid]"), "Authelia sends no groups"},
-		"graph":     {entra(), sets("scopes: [openid]\n  microsoft_graph: https://127.0.0.1:1"), "without User.Read"},
+		"scope":     {generic(), withSetting("scopes: [openid, unknown]"), "it rejects one of the scopes"},
+		"offline":   {google(), withSetting("scopes: [openid, offline_access]"), "Google rejects offline_access"},
+		"teams":     {gitHub(), withSetting("scopes: [user]"), "without read:org"},
+		"claim":     {gitHub(), withSetting("email_claim: login"), "GitHub ignores"},
+		"authelia2": {authelia(), withSetting("scopes: [openid]"), "Authelia sends no groups"},
+		"graph":     {entra(), withSetting("scopes: [openid]\n  microsoft_graph: https://127.0.0.1:1"), "without User.Read"},
 		"groups":    {google(), func(p *profile) { p.staff = "staff" }, ""},
 		// A single field of the wrong type does not invalidate the discovery document.
-		"odd": {generic(), lists(`"prompt_values_supported":"login"`), ""},
+		"odd": {generic(), withDiscovery(`"prompt_values_supported":"login"`), ""},
 	} {
-		if all = append(all, variant(tc.of, name, tc.change)); tc.want != "" {
+		if all = append(all, variant(tc.provider, name, tc.change)); tc.want != "" {
 			want["IdentityProvider/"+name] = tc.want
 		}
 	}

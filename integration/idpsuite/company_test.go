@@ -160,7 +160,7 @@ func (c *company) serve(w http.ResponseWriter, r *http.Request) {
 
 // advanceTo advances the clock in steps until elapsed has passed, and calls each after every step. The
 // clock stays half a step behind elapsed, so that no step coincides with an expiry.
-func (c *company) until(elapsed time.Duration, each func()) {
+func (c *company) advanceTo(elapsed time.Duration, each func()) {
 	for c.elapsed < elapsed {
 		if c.mesh.Drift(step / 2); c.elapsed > 0 {
 			c.mesh.Drift(step / 2)
@@ -193,7 +193,7 @@ type user struct {
 
 // signInAtAllProviders signs in a user with this name at each provider, and opens a connection to the staff
 // route for each user.
-func (c *company) everywhere(name string) (users []*user) {
+func (c *company) signInAtAllProviders(name string) (users []*user) {
 	for _, s := range c.servers {
 		u := c.signIn(s, name, true)
 		u.stream = u.connect("staff")
@@ -205,7 +205,7 @@ func (c *company) everywhere(name string) (users []*user) {
 func (c *company) signIn(s *server, name string, secondFactor bool) *user {
 	c.t.Helper()
 	u := &user{c: c, at: s, browser: c.emptyBrowser()}
-	u.sitsDown(name, secondFactor)
+	u.useNewAccount(name, secondFactor)
 	if status, text := u.visit("any"); status != http.StatusOK {
 		c.t.Fatalf("%s: sign-in status = %d, want 200: %s", u, status, text)
 	}
@@ -232,7 +232,7 @@ func (c *company) awaitSession(u *user) *iapmeshv1.SessionStatus {
 }
 
 // useNewAccount creates an account at the provider, and makes the browser use it from now on.
-func (u *user) sitsDown(name string, secondFactor bool) {
+func (u *user) useNewAccount(name string, secondFactor bool) {
 	u.idp = u.at
 	u.at.change(func() {
 		u.account = &account{name: name, number: len(u.at.accounts) + 1, groups: []string{"all", "staff"},
@@ -255,7 +255,7 @@ func (u *user) address(route string) *url.URL {
 
 // forms returns how many times the provider has shown the user a form.
 func (u *user) forms() (n int) {
-	u.at.change(func() { n = u.asked })
+	u.at.change(func() { n = u.formsShown })
 	return n
 }
 
@@ -404,7 +404,7 @@ func (c *connection) ends() bool {
 
 // awaitClientSecretChecks waits until doctor reports the wanted result for the client secret of each
 // provider.
-func (c *company) doctorFindsTheSecrets(want iapmeshv1.CheckResult) {
+func (c *company) awaitClientSecretChecks(want iapmeshv1.CheckResult) {
 	c.t.Helper()
 	c.mesh.Eventually("each client secret is "+want.String(), func() bool {
 		var resp *iapmeshv1.DiagnoseResponse

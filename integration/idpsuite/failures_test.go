@@ -33,7 +33,7 @@ func leanProfiles() (all []profile) {
 
 // addForbidRoutes gives each provider routes that are open to all users, except that a Cedar policy
 // excludes the domain example.com or the group staff. It returns the routes' names.
-func (c *company) forbid() (routes []string) {
+func (c *company) addForbidRoutes() (routes []string) {
 	routes = []string{"no-domain", "unless-address", "no-staff"}
 	var documents []string
 	for _, s := range c.servers {
@@ -64,21 +64,21 @@ func (c *company) forbid() (routes []string) {
 
 // failures returns provider responses that carry no information about a user. Status 0 aborts the
 // connection.
-func failures() []answer {
-	return []answer{{503, "{}"}, {404, "{}"}, {200, "null"}, {429, "{}"}, {401, "{}"},
+func failures() []errorResponse {
+	return []errorResponse{{503, "{}"}, {404, "{}"}, {200, "null"}, {429, "{}"}, {401, "{}"},
 		{403, `{"message":"Resource not accessible by integration"}`}, {200, "<html>"}, {200, "{}"}, {}}
 }
 
 // injectedFailure makes one provider endpoint fail for one user.
-type trouble struct {
-	path   string
-	answer answer
-	met    bool
+type injectedFailure struct {
+	path      string
+	answer    errorResponse
+	triggered bool
 }
 
 // inject makes the server fail the calls in troubles, which is keyed by user name. It returns a set that
 // collects the paths of all calls that the mesh makes for a user. The server's lock guards both maps.
-func (s *server) inject(troubles map[string]*trouble) (calls map[string]bool) {
+func (s *server) inject(troubles map[string]*injectedFailure) (calls map[string]bool) {
 	calls = map[string]bool{}
 	s.change(func() {
 		s.intercept = func(w http.ResponseWriter, r *http.Request) bool {
@@ -94,7 +94,7 @@ func (s *server) inject(troubles map[string]*trouble) (calls map[string]bool) {
 				return false
 			}
 
-			t.met = true
+			t.triggered = true
 			if t.answer.status == 0 {
 				panic(http.ErrAbortHandler)
 			}
@@ -107,10 +107,10 @@ func (s *server) inject(troubles map[string]*trouble) (calls map[string]bool) {
 
 // signInCallPaths signs in a user whom the routes must deny, and returns the paths of the provider calls
 // that the sign-in made.
-func (c *company) callsOfASignIn(s *server, troubles map[string]*trouble, routes []string) (paths []string) {
+func (c *company) signInCallPaths(s *server, troubles map[string]*injectedFailure, routes []string) (paths []string) {
 	calls := s.inject(troubles)
 	u := &user{c: c, at: s, browser: c.emptyBrowser()}
-	u.sitsDown("first", false)
+	u.useNewAccount("first", false)
 	if !u.opens("mail") || !u.opens("staff") || slices.ContainsFunc(routes, u.opens) {
 		c.t.Fatalf("%s: wrong access without any injected failure, want the mail and staff routes allowed and the forbid routes denied",
 			u)
@@ -123,24 +123,24 @@ func (c *company) callsOfASignIn(s *server, troubles map[string]*trouble, routes
 	return paths
 }
 
-func TestNoFailedCallOfASignInPassesAForbid(t *testing.T) {
+func TestProviderFailureDuringSignInDoesNotBypassForbid(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	c := newCompany(t, leanProfiles())
-	routes := c.forbid()
+	routes := c.addForbidRoutes()
 	for _, s := range c.servers {
-		troubles := map[string]*trouble{}
-		for i, path := range c.callsOfASignIn(s, troubles, routes) {
+		troubles := map[string]*injectedFailure{}
+		for i, path := range c.signInCallPaths(s, troubles, routes) {
 			for j, failure := range failures() {
-				u, fails := &user{c: c, at: s, browser: c.emptyBrowser()}, &trouble{path: path, answer: failure}
-				u.sitsDown(fmt.Sprintf("user%d-%d", i, j), false)
+				u, fails := &user{c: c, at: s, browser: c.emptyBrowser()}, &injectedFailure{path: path, answer: failure}
+				u.useNewAccount(fmt.Sprintf("user%d-%d", i, j), false)
 				s.change(func() { troubles[u.name] = fails })
 				if u.opens("any") && slices.ContainsFunc(routes, u.opens) {
 					t.Errorf("%s: bypassed a forbid policy when %s returned %v, want access denied", u, path, failure)
 				}
 				s.change(func() {
-					if !fails.met {
+					if !fails.triggered {
 						t.Errorf("%s: %s was never called, so the injected failure was not tested", u, path)
 					}
 				})
@@ -149,23 +149,23 @@ func TestNoFailedCallOfASignInPassesAForbid(t *testing.T) {
 	}
 }
 
-func TestNoFailedCallOfARenewalPassesAForbid(t *testing.T) {
+func TestProviderFailureDuringRenewalDoesNotBypassForbid(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	browserChecks := func(p profile) bool { return p.name == "google" } // with Google, each recheck is a new sign-in
 	c := newCompany(t, slices.DeleteFunc(leanProfiles(), browserChecks))
-	routes := c.forbid()
+	routes := c.addForbidRoutes()
 
-	planned, troubles := map[*user]*trouble{}, map[*server]map[string]*trouble{}
+	planned, troubles := map[*user]*injectedFailure{}, map[*server]map[string]*injectedFailure{}
 	for _, s := range c.servers {
-		troubles[s] = map[string]*trouble{}
-		for i, path := range c.callsOfASignIn(s, troubles[s], routes) {
+		troubles[s] = map[string]*injectedFailure{}
+		for i, path := range c.signInCallPaths(s, troubles[s], routes) {
 			if strings.HasSuffix(path, "/login/oauth/access_token") { // GitHub OAuth apps have no refresh tokens
 				continue
 			}
 			for j, failure := range failures()[:3] {
-				planned[c.signIn(s, fmt.Sprintf("user%d-%d", i, j), false)] = &trouble{path: path, answer: failure}
+				planned[c.signIn(s, fmt.Sprintf("user%d-%d", i, j), false)] = &injectedFailure{path: path, answer: failure}
 			}
 		}
 	}
@@ -180,34 +180,34 @@ func TestNoFailedCallOfARenewalPassesAForbid(t *testing.T) {
 			t.Errorf("%s: bypassed a forbid policy when %s returned %v, want access denied", u, fails.path, fails.answer)
 		}
 		u.at.change(func() {
-			if !fails.met {
+			if !fails.triggered {
 				t.Errorf("%s: %s was never called, so the injected failure was not tested", u, fails.path)
 			}
 		})
 	}
 }
 
-func TestAWithheldAddressCountsAsNoneOnlyWhileNoPolicyReadsIt(t *testing.T) {
+func TestWithheldEmailIsToleratedOnlyUntilPolicyReadsIt(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{gitHub(), variant(generic(), "distributed", func(p *profile) {
 		p.userInfo = func(g *grant) claims { return claims{"name": g.name, "groups": g.groups} }
 		p.idToken = func(*grant, bool) claims { return claims{"_claim_names": claims{"email": "elsewhere"}} }
 	})})
 
-	c.servers[0].inject(map[string]*trouble{
-		"ana": {path: "/api/v3/user/emails", answer: answer{404, "{}"}},
-		"bob": {path: "/api/v3/user/emails", answer: answer{502, "{}"}},
+	c.servers[0].inject(map[string]*injectedFailure{
+		"ana": {path: "/api/v3/user/emails", answer: errorResponse{404, "{}"}},
+		"bob": {path: "/api/v3/user/emails", answer: errorResponse{502, "{}"}},
 	})
 
 	users := []*user{c.signIn(c.servers[0], "ana", false), c.signIn(c.servers[1], "ana", false)}
 	bob := &user{c: c, at: c.servers[0], browser: c.emptyBrowser()}
-	bob.sitsDown("bob", false)
+	bob.useNewAccount("bob", false)
 	if status, _ := bob.visit("any"); status != http.StatusServiceUnavailable {
 		t.Errorf("%s: status after a transient provider error = %d, want 503", bob, status)
 	}
 
-	routes := c.forbid()
-	c.until(time.Hour+step, func() {})
+	routes := c.addForbidRoutes()
+	c.advanceTo(time.Hour+step, func() {})
 	for _, u := range users {
 		if slices.ContainsFunc(routes, u.fetches) || slices.ContainsFunc(routes, u.opens) {
 			t.Errorf("%s: bypassed a forbid policy with a withheld email, want access denied", u)
@@ -215,10 +215,10 @@ func TestAWithheldAddressCountsAsNoneOnlyWhileNoPolicyReadsIt(t *testing.T) {
 	}
 }
 
-func TestAWithheldAddressPassesNoBlock(t *testing.T) {
+func TestWithheldEmailDoesNotBypassBlock(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{gitHub()})
-	s, troubles := c.servers[0], map[string]*trouble{}
+	s, troubles := c.servers[0], map[string]*injectedFailure{}
 	s.inject(troubles)
 
 	first := c.signIn(s, "ana", false)
@@ -226,15 +226,17 @@ func TestAWithheldAddressPassesNoBlock(t *testing.T) {
 	c.mesh.Eventually("the block is in force", func() bool { return !first.fetches("any") })
 
 	again := &user{c: c, at: s, browser: c.emptyBrowser()}
-	again.sitsDown("ana", false) // same name, but a different account ID
-	s.change(func() { troubles["ana"] = &trouble{path: "/api/v3/user/emails", answer: answer{404, "{}"}} })
+	again.useNewAccount("ana", false) // same name, but a different account ID
+	s.change(func() {
+		troubles["ana"] = &injectedFailure{path: "/api/v3/user/emails", answer: errorResponse{404, "{}"}}
+	})
 
 	if status, _ := again.visit("any"); status != http.StatusServiceUnavailable {
 		t.Errorf("%s: sign-in status with a withheld email = %d, want 503", again, status)
 	}
 }
 
-func TestAForbidReachesAConnectionWhoseAddressARefreshLeftOut(t *testing.T) {
+func TestNewForbidClosesConnectionAfterRefreshOmitsEmail(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{variant(generic(), "generic", func(p *profile) {
 		whole := p.userInfo
@@ -248,7 +250,7 @@ func TestAForbidReachesAConnectionWhoseAddressARefreshLeftOut(t *testing.T) {
 	})})
 
 	stream := c.signIn(c.servers[0], "ana", false).connect("any")
-	c.until(time.Hour+2*step, func() {})
+	c.advanceTo(time.Hour+2*step, func() {})
 	if !stream.open() {
 		t.Fatal("the connection closed before the forbid policy was applied, want it open")
 	}

@@ -12,7 +12,7 @@ import (
 type claims = map[string]any
 
 // errorResponse is the status and body with which a provider endpoint fails.
-type answer struct {
+type errorResponse struct {
 	status int
 	body   string
 }
@@ -35,20 +35,20 @@ type profile struct {
 	userInfo func(g *grant) claims       // userinfo claims other than sub
 	offline  func(asked url.Values) bool // whether this sign-in gets a refresh token
 
-	method      string        // required client authentication method; empty accepts both
-	wrongClient answer        // response to a wrong method or client secret
-	refusal     answer        // response to a disabled account's refresh; zero if unchecked
-	rotates     bool          // each refresh token can be used only once
-	reissues    bool          // each refresh returns a new refresh token, and the old one stays valid
-	oneToken    bool          // a new refresh token replaces the user's previous one, from any browser
-	staleToken  answer        // response to an unknown or replaced refresh token; default 400 invalid_grant
-	idle        time.Duration // idle timeout of a session and its refresh tokens; 0 means none
-	noOffline   answer        // response to a code requested with offline_access; zero allows it
-	chooses     bool          // supports prompt=select_account
-	maxAge      bool          // ID tokens have auth_time if the request has max_age
-	login       loginProfile
-	classes     classProfile
-	needsHint   bool // sign-out requires id_token_hint
+	method         string        // required client authentication method; empty accepts both
+	wrongClient    errorResponse // response to a wrong method or client secret
+	refusal        errorResponse // response to a disabled account's refresh; zero if unchecked
+	rotates        bool          // each refresh token can be used only once
+	reissues       bool          // each refresh returns a new refresh token, and the old one stays valid
+	oneToken       bool          // a new refresh token replaces the user's previous one, from any browser
+	staleToken     errorResponse // response to an unknown or replaced refresh token; default 400 invalid_grant
+	idle           time.Duration // idle timeout of a session and its refresh tokens; 0 means none
+	noOffline      errorResponse // response to a code requested with offline_access; zero allows it
+	selectsAccount bool          // supports prompt=select_account
+	maxAge         bool          // ID tokens have auth_time if the request has max_age
+	login          loginProfile
+	classes        classProfile
+	needsHint      bool // sign-out requires id_token_hint
 	// report builds the request that notifies the mesh of a sign-out at the provider. It is nil if the
 	// provider sends no notification.
 	report func(s *server, at *ssoSession) *http.Request
@@ -59,12 +59,12 @@ type profile struct {
 	staff  string // name of the staff group in rules, after "PROVIDER/"; empty if there are no groups
 }
 
-func withScope(asked url.Values) bool {
+func hasOfflineScope(asked url.Values) bool {
 	return slices.Contains(strings.Fields(asked.Get("scope")), "offline_access")
 }
 
 func (g *grant) has(scope string) bool {
-	return slices.Contains(strings.Fields(g.asked.Get("scope")), scope)
+	return slices.Contains(strings.Fields(g.params.Get("scope")), scope)
 }
 
 func (at *ssoSession) multiFactor() bool { return at.secondFactor || at.class != "" }
@@ -99,7 +99,7 @@ func profiles() []profile {
 // The profile assumes refresh token rotation and client_secret_post, which are the harder settings.
 func auth0() profile {
 	const multiFactor = "http://schemas.openid.net/pape/policies/2007/06/multi-factor"
-	about := func(g *grant) claims {
+	userClaims := func(g *grant) claims {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name, "https://iapmesh/groups": g.groups}
 	}
 
@@ -114,9 +114,9 @@ func auth0() profile {
 			"id_token_signing_alg_values_supported":["HS256","RS256","PS256"],
 			"token_endpoint_auth_methods_supported":["client_secret_basic","client_secret_post","private_key_jwt"]}`,
 		idToken: func(g *grant, refresh bool) claims {
-			c := about(g)
+			c := userClaims(g)
 			c["sid"] = g.session.id
-			if strings.Contains(g.asked.Get("prompt"), "login") {
+			if strings.Contains(g.params.Get("prompt"), "login") {
 				c["auth_time"] = g.session.began.Unix()
 			}
 			if g.session.multiFactor() && g.interactive && !refresh {
@@ -124,9 +124,9 @@ func auth0() profile {
 			}
 			return c
 		},
-		userInfo: about, offline: withScope, rotates: true, method: "client_secret_post",
-		wrongClient: answer{401, `{"error":"access_denied","error_description":"Unauthorized"}`},
-		refusal:     answer{403, `{"error":"invalid_grant","error_description":"user is blocked"}`},
+		userInfo: userClaims, offline: hasOfflineScope, rotates: true, method: "client_secret_post",
+		wrongClient: errorResponse{401, `{"error":"access_denied","error_description":"Unauthorized"}`},
+		refusal:     errorResponse{403, `{"error":"invalid_grant","error_description":"user is blocked"}`},
 		maxAge:      true,
 		classes:     classProfile{strong: multiFactor, multiFactor: multiFactor, unmet: "access_denied"},
 		report:      func(s *server, at *ssoSession) *http.Request { return s.backChannel(at, nil) },
@@ -169,7 +169,7 @@ func authelia() profile {
 			}
 			return claims{"email": g.email(), "email_verified": true, "name": g.name, "groups": g.groups}
 		},
-		offline: withScope, rotates: true, method: "client_secret_basic", wrongClient: answer{401, invalidClient},
+		offline: hasOfflineScope, rotates: true, method: "client_secret_basic", wrongClient: errorResponse{401, invalidClient},
 		login: autheliaLogin(),
 	}
 }
@@ -184,7 +184,7 @@ func authelia() profile {
 // The profile has the scope mapping that the manual suggests. By the preview of the 2025.10 release notes,
 // the default mapping sends email_verified: false. Error responses are unconfirmed.
 func authentik() profile {
-	about := func(g *grant) claims {
+	userClaims := func(g *grant) claims {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name, "groups": g.groups}
 	}
 
@@ -198,12 +198,12 @@ func authentik() profile {
 			"scopes_supported":["email","offline_access","profile","openid"],
 			"token_endpoint_auth_methods_supported":["client_secret_post","client_secret_basic"]}`,
 		idToken: func(g *grant, _ bool) claims {
-			c := about(g)
+			c := userClaims(g)
 			c["auth_time"], c["amr"], c["sid"] = g.session.began.Unix(), g.amr("mfa"), g.session.id
 			return c
 		},
-		userInfo: about, offline: withScope, rotates: true,
-		wrongClient: answer{400, invalidClient}, refusal: answer{400, invalidGrant},
+		userInfo: userClaims, offline: hasOfflineScope, rotates: true,
+		wrongClient: errorResponse{400, invalidClient}, refusal: errorResponse{400, invalidGrant},
 		login:   authentikLogin(),
 		classes: classProfile{plain: "goauthentik.io/providers/oauth2/default"},
 		report:  func(s *server, at *ssoSession) *http.Request { return s.backChannel(at, nil) },
@@ -217,7 +217,7 @@ func authentik() profile {
 //   - oauth2.go: idTokenClaims has no auth_time, amr, acr or sid, and omits empty groups.
 //   - refreshhandlers.go: a replaced token gets status 400. A deleted user gets 500, like a storage failure.
 func dex() profile {
-	about := func(g *grant) claims {
+	userClaims := func(g *grant) claims {
 		c := claims{"email": g.email(), "email_verified": true, "name": g.name}
 		if g.has("groups") && len(g.groups) > 0 {
 			c["groups"] = g.groups
@@ -233,10 +233,10 @@ func dex() profile {
 			"id_token_signing_alg_values_supported":["RS256"],
 			"scopes_supported":["openid","email","groups","profile","offline_access"],
 			"token_endpoint_auth_methods_supported":["client_secret_basic","client_secret_post"]}`,
-		idToken: func(g *grant, _ bool) claims { return about(g) }, userInfo: about,
-		offline: withScope, rotates: true, oneToken: true, login: loginProfile{wanted: always},
-		wrongClient: answer{401, invalidClient}, refusal: answer{500, `{"error":"invalid_request"}`},
-		staleToken: answer{400, `{"error":"invalid_request",
+		idToken: func(g *grant, _ bool) claims { return userClaims(g) }, userInfo: userClaims,
+		offline: hasOfflineScope, rotates: true, oneToken: true, login: loginProfile{wanted: always},
+		wrongClient: errorResponse{401, invalidClient}, refusal: errorResponse{500, `{"error":"invalid_request"}`},
+		staleToken: errorResponse{400, `{"error":"invalid_request",
 			"error_description":"Refresh token is invalid or has already been claimed by another client."}`},
 	}
 }
@@ -248,8 +248,8 @@ func generic() profile {
 	return profile{
 		name: "generic", oidc: "scopes: [openid, email, profile, groups]", staff: "staff",
 		discovery: p.discovery, idToken: p.idToken, userInfo: p.userInfo,
-		offline: withScope, rotates: true, maxAge: true,
-		wrongClient: answer{401, invalidClient}, refusal: answer{400, invalidGrant},
+		offline: hasOfflineScope, rotates: true, maxAge: true,
+		wrongClient: errorResponse{401, invalidClient}, refusal: errorResponse{400, invalidGrant},
 	}
 }
 
@@ -276,8 +276,8 @@ func entra() profile {
 				"amr": g.amr("mfa"), "sid": g.session.id}
 		},
 		userInfo: func(g *grant) claims { return claims{"email": g.email(), "name": g.name} },
-		offline:  withScope, reissues: true, chooses: true, wrongClient: answer{401, invalidClient},
-		refusal: answer{400, `{"error":"interaction_required","error_description":"AADSTS53003: blocked"}`},
+		offline:  hasOfflineScope, reissues: true, selectsAccount: true, wrongClient: errorResponse{401, invalidClient},
+		refusal: errorResponse{400, `{"error":"interaction_required","error_description":"AADSTS53003: blocked"}`},
 		maxAge:  true, login: entraLogin(), classes: classProfile{strong: "c1", contexts: true},
 		report: func(s *server, at *ssoSession) *http.Request { // the request has no iss parameter
 			return s.toMesh(http.MethodGet, "frontchannel_logout?sid="+at.id, "", "")
@@ -292,10 +292,10 @@ func gitHub() profile {
 	return profile{
 		name: "github", title: "[GitHub](github.md)", settings: "preset: github", staff: "acme-corp/staff",
 		source: hostedDocs,
-		github: true, chooses: true,
+		github: true, selectsAccount: true,
 		discovery: `{"authorization_endpoint":"BASE/login/oauth/authorize",
 			"token_endpoint":"BASE/login/oauth/access_token"}`,
-		wrongClient: answer{200, `{"error":"incorrect_client_credentials"}`},
+		wrongClient: errorResponse{200, `{"error":"incorrect_client_credentials"}`},
 	}
 }
 
@@ -303,7 +303,7 @@ func gitHub() profile {
 // apps that opt in get auth_time and amr. Quotations of that page confirm that Google cannot be asked to
 // reauthenticate. It is unconfirmed that a refresh token needs both access_type=offline and consent.
 func google() profile {
-	about := func(g *grant) claims {
+	userClaims := func(g *grant) claims {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name, "hd": "example.com"}
 	}
 
@@ -316,11 +316,11 @@ func google() profile {
 			"id_token_signing_alg_values_supported":["RS256"],
 			"grant_types_supported":["authorization_code","refresh_token"],
 			"token_endpoint_auth_methods_supported":["client_secret_post","client_secret_basic"]}`,
-		idToken: func(g *grant, _ bool) claims { return about(g) }, userInfo: about,
+		idToken: func(g *grant, _ bool) claims { return userClaims(g) }, userInfo: userClaims,
 		offline: func(asked url.Values) bool {
 			return asked.Get("access_type") == "offline" && strings.Contains(asked.Get("prompt"), "consent")
 		},
-		chooses: true, wrongClient: answer{401, invalidClient}, refusal: answer{400, invalidGrant},
+		selectsAccount: true, wrongClient: errorResponse{401, invalidClient}, refusal: errorResponse{400, invalidGrant},
 		login: loginProfile{wanted: never},
 	}
 }
@@ -341,7 +341,7 @@ func googleOffline() profile {
 // The reissued refresh token and the errors not_allowed and "User disabled" match TokenManager.java of
 // unidentified versions. Step-up and logout are unconfirmed. The mesh recognizes Keycloak by its issuer.
 func keycloak() profile {
-	about := func(g *grant) claims {
+	userClaims := func(g *grant) claims {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name,
 			"realm_access": claims{"roles": g.groups}}
 	}
@@ -360,16 +360,16 @@ func keycloak() profile {
 			"token_endpoint_auth_methods_supported":["private_key_jwt","client_secret_basic","client_secret_post"]}`,
 			"AT", protocol),
 		idToken: func(g *grant, _ bool) claims {
-			c := about(g)
+			c := userClaims(g)
 			c["auth_time"], c["amr"], c["sid"], c["azp"] = g.session.began.Unix(), g.amr("mfa"), g.session.id, clientID
 			return c
 		},
-		userInfo: about, offline: func(url.Values) bool { return true }, idle: 30 * time.Minute,
+		userInfo: userClaims, offline: func(url.Values) bool { return true }, idle: 30 * time.Minute,
 		classes:     classProfile{strong: "gold", plain: "1"},
 		reissues:    true,
-		noOffline:   answer{400, `{"error":"not_allowed"}`},
-		wrongClient: answer{401, `{"error":"unauthorized_client"}`},
-		refusal:     answer{400, `{"error":"invalid_grant","error_description":"User disabled"}`},
+		noOffline:   errorResponse{400, `{"error":"not_allowed"}`},
+		wrongClient: errorResponse{401, `{"error":"unauthorized_client"}`},
+		refusal:     errorResponse{400, `{"error":"invalid_grant","error_description":"User disabled"}`},
 		report: func(s *server, at *ssoSession) *http.Request {
 			return s.backChannel(at, claims{"revoke_offline_access": true})
 		},
@@ -398,10 +398,10 @@ func okta() profile {
 		userInfo: func(g *grant) claims {
 			return claims{"email": g.email(), "email_verified": true, "name": g.name, "groups": groups(g)}
 		},
-		offline: withScope, needsHint: true, login: loginProfile{oktaPipeline: "idx"},
+		offline: hasOfflineScope, needsHint: true, login: loginProfile{oktaPipeline: "idx"},
 		classes: classProfile{strong: "phr", multiFactor: "urn:okta:loa:2fa:any",
 			unmet: "unmet_authentication_requirements"},
-		wrongClient: answer{401, invalidClient}, refusal: answer{400, invalidGrant},
+		wrongClient: errorResponse{401, invalidClient}, refusal: errorResponse{400, invalidGrant},
 		report: func(s *server, at *ssoSession) *http.Request {
 			user := claims{"format": "iss_sub", "iss": s.issuerURL(), "sub": at.name}
 			return s.toMesh(http.MethodPost, "events", "application/secevent+jwt", s.sign(claims{"aud": "mesh",

@@ -128,7 +128,7 @@ func (s *server) waitForFactor(at *ssoSession) {
 
 // requestStepUp follows a link that asks for a fresh second factor, two minutes after the user's last
 // action.
-func (u *user) asksForFactor() (status int, text string) {
+func (u *user) requestStepUp() (status int, text string) {
 	u.c.t.Helper()
 	u.c.mesh.Drift(2 * time.Minute)
 
@@ -138,19 +138,19 @@ func (u *user) asksForFactor() (status int, text string) {
 	return u.follow(u.browser.Get(u.c.t.Context(), link.String()))
 }
 
-func TestRepeatedStepUpWithSlowFactor(t *testing.T) {
+func TestRepeatedStepUpSucceedsWithSlowSecondFactor(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	c := newCompany(t, []profile{authelia(), authentik(), entra(), oktaClassic(), auth0(), keycloak(), okta(),
 		samlProfiles()[0]})
 
-	for _, u := range c.everywhere("ana") {
+	for _, u := range c.signInAtAllProviders("ana") {
 		s := u.at
 		s.change(func() { u.slow, u.passkey = true, true })
 
 		for attempt := 1; attempt <= 2; attempt++ {
-			status, text := u.asksForFactor()
+			status, text := u.requestStepUp()
 			if status != http.StatusOK || u.forms() != 1+attempt {
 				t.Errorf("%s: step-up %d: got status %d after %d login forms, want 200 and one new form per step-up: %.300s",
 					s.name, attempt, status, u.forms(), text)
@@ -162,7 +162,7 @@ func TestRepeatedStepUpWithSlowFactor(t *testing.T) {
 
 		// The provider reuses its session, which is two minutes old: well within the max_age for Entra ID.
 		s.change(func() { s.login.wanted = never })
-		status, text := u.asksForFactor()
+		status, text := u.requestStepUp()
 		if status != http.StatusForbidden || !strings.Contains(text, "that you have just signed in") {
 			t.Errorf("%s: step-up that reuses the provider's old session: status = %d, want 403 and a page about the missing fresh sign-in: %.300s",
 				s.name, status, text)

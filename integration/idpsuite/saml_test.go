@@ -121,7 +121,7 @@ func (s *server) serveSAML(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	var asked struct {
+	var request struct {
 		ID         string `xml:",attr"`
 		Back       string `xml:"AssertionConsumerServiceURL,attr"`
 		ForceAuthn bool   `xml:",attr"`
@@ -129,32 +129,32 @@ func (s *server) serveSAML(w http.ResponseWriter, r *http.Request) {
 		Classes    []string `xml:"RequestedAuthnContext>AuthnContextClassRef"`
 	}
 	deflated, _ := base64.StdEncoding.DecodeString(r.FormValue("SAMLRequest"))
-	if err := xml.NewDecoder(flate.NewReader(bytes.NewReader(deflated))).Decode(&asked); err != nil {
+	if err := xml.NewDecoder(flate.NewReader(bytes.NewReader(deflated))).Decode(&request); err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
 
 	if r.URL.Path == "/slo" {
 		if at := s.sessionOf(r); at != nil {
-			at.over = true
+			at.ended = true
 		}
 		back := s.mesh.In(region).URL(nodetest.SignInHost, "/.iapmesh/saml/sign_out")
-		s.sendSAML(w, r, s.saml.signOut, back, s.message("LogoutResponse", asked.ID, back, ""))
-	} else if at := s.signIn(w, r, asked.ForceAuthn); at != nil {
-		if unmet := s.classes.deliver(at, asked.Classes); unmet != "" {
+		s.sendSAML(w, r, s.saml.signOut, back, s.message("LogoutResponse", request.ID, back, ""))
+	} else if at := s.signIn(w, r, request.ForceAuthn); at != nil {
+		if unmet := s.classes.deliver(at, request.Classes); unmet != "" {
 			status := strings.Replace(success, `Success"/>`,
 				`Responder"><p:StatusCode Value="urn:oasis:names:tc:SAML:2.0:status:`+unmet+`"/></p:StatusCode>`, 1)
-			refusal := strings.Replace(s.message("Response", asked.ID, asked.Back, ""), success, status, 1)
-			s.sendSAML(w, r, post, asked.Back, refusal)
+			refusal := strings.Replace(s.message("Response", request.ID, request.Back, ""), success, status, 1)
+			s.sendSAML(w, r, post, request.Back, refusal)
 			return
 		}
 
-		assertion := s.assertion(at, asked.ID, asked.Back, asked.Issuer)
+		assertion := s.assertion(at, request.ID, request.Back, request.Issuer)
 		if s.saml.signsResponse {
-			s.sendSAML(w, r, post, asked.Back, s.signXML(s.message("Response", asked.ID, asked.Back, assertion)))
+			s.sendSAML(w, r, post, request.Back, s.signXML(s.message("Response", request.ID, request.Back, assertion)))
 			return
 		}
-		s.sendSAML(w, r, post, asked.Back, s.message("Response", asked.ID, asked.Back, s.signXML(assertion)))
+		s.sendSAML(w, r, post, request.Back, s.message("Response", request.ID, request.Back, s.signXML(assertion)))
 	}
 }
 

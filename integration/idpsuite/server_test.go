@@ -46,7 +46,7 @@ type account struct {
 	passkey      bool // the user has a passkey, which is used only if an acr class is requested
 	disabled     bool
 	refreshToken string // the most recently issued refresh token
-	asked        int    // how many times the provider has shown the user a form
+	formsShown   int    // how many times the provider has shown the user a form
 	// slow makes the user take slowFactor for the second factor, and slowRedirect for the redirect after the
 	// form.
 	slow bool
@@ -61,7 +61,7 @@ type ssoSession struct {
 	index       string // the SessionIndex of the session's last SAML assertion
 	class       string // the authentication class, if one was requested and satisfied
 	began, used time.Time
-	over        bool
+	ended       bool
 	replaces    bool // the session was created by a forced login during an earlier session
 }
 
@@ -69,7 +69,7 @@ type ssoSession struct {
 type grant struct {
 	*account
 	session *ssoSession
-	asked   url.Values
+	params  url.Values
 
 	firstGroups []string // the groups at the time of the sign-in
 	interactive bool     // the user saw a login form or an MFA challenge
@@ -180,7 +180,7 @@ func writeJSON[T any](w http.ResponseWriter, body T) {
 	_ = json.NewEncoder(w).Encode(body)
 }
 
-func (a answer) write(w http.ResponseWriter) {
+func (a errorResponse) write(w http.ResponseWriter) {
 	if w.Header().Set("Content-Type", "text/html"); strings.HasPrefix(a.body, "{") {
 		w.Header().Set("Content-Type", "application/json")
 	}
@@ -188,8 +188,8 @@ func (a answer) write(w http.ResponseWriter) {
 	_, _ = io.WriteString(w, a.body)
 }
 
-func (s *server) lasts(at *ssoSession) bool {
-	return at != nil && !at.over && (s.idle == 0 || s.mesh.Now().Sub(at.used) < s.idle)
+func (s *server) isActive(at *ssoSession) bool {
+	return at != nil && !at.ended && (s.idle == 0 || s.mesh.Now().Sub(at.used) < s.idle)
 }
 
 func (s *server) sessionOf(r *http.Request) *ssoSession {
@@ -205,15 +205,15 @@ func (s *server) signIn(w http.ResponseWriter, r *http.Request, ask bool) *ssoSe
 	s.requests++
 	at := s.sessionOf(r)
 
-	if ask || !s.lasts(at) {
+	if ask || !s.isActive(at) {
 		person, err := r.Cookie(personCookie)
 		if err != nil {
 			http.Error(w, "nobody fills in the form", http.StatusBadRequest)
 			return nil
 		}
 		at = &ssoSession{account: s.accounts[person.Value], id: rand.Text(), began: s.mesh.Now(),
-			replaces: s.lasts(at)}
-		at.asked++
+			replaces: s.isActive(at)}
+		at.formsShown++
 		if at.slow {
 			s.waitForFactor(at)
 		}
@@ -241,7 +241,7 @@ func (s *server) authorize(w http.ResponseWriter, r *http.Request, withIssuer bo
 	} else if slices.Contains(prompts, "none") {
 		back.Set("error", "login_required")
 	} else {
-		choose := s.chooses && slices.Contains(prompts, "select_account")
+		choose := s.selectsAccount && slices.Contains(prompts, "select_account")
 		at := s.signIn(w, r, choose || s.wantsLogin(s.sessionOf(r), asked))
 		if at == nil {
 			return
@@ -255,7 +255,7 @@ func (s *server) authorize(w http.ResponseWriter, r *http.Request, withIssuer bo
 		if unmet := s.classes.deliver(at, s.classes.wanted(asked)); unmet != "" {
 			back.Set("error", unmet)
 		} else {
-			back.Set("code", s.issue(&grant{account: at.account, session: at, asked: asked,
+			back.Set("code", s.issue(&grant{account: at.account, session: at, params: asked,
 				firstGroups: slices.Clone(at.groups), interactive: at != s.sessionOf(r) || asked.Has("acr_values")}))
 		}
 	}
@@ -294,18 +294,18 @@ func (s *server) token(w http.ResponseWriter, r *http.Request) {
 	sent := cmp.Or(r.PostFormValue("refresh_token"), r.PostFormValue("code"))
 	g := s.grants[sent]
 	switch {
-	case g == nil && refresh && s.staleToken != answer{}:
+	case g == nil && refresh && s.staleToken != errorResponse{}:
 		s.staleToken.write(w)
 		return
-	case g == nil, refresh && s.idle > 0 && !s.lasts(g.session),
-		!refresh && oauth2.S256ChallengeFromVerifier(r.PostFormValue("code_verifier")) != g.asked.Get("code_challenge"):
-		answer{400, invalidGrant}.write(w)
+	case g == nil, refresh && s.idle > 0 && !s.isActive(g.session),
+		!refresh && oauth2.S256ChallengeFromVerifier(r.PostFormValue("code_verifier")) != g.params.Get("code_challenge"):
+		errorResponse{400, invalidGrant}.write(w)
 		return
-	case g.disabled && s.refusal != answer{}:
+	case g.disabled && s.refusal != errorResponse{}:
 		s.refusal.write(w)
 		return
-	case g.has("offline_access") && s.noOffline != answer{}:
-		g.session.over = true // the SSO session ends, so other applications ask for the password again
+	case g.has("offline_access") && s.noOffline != errorResponse{}:
+		g.session.ended = true // the SSO session ends, so other applications ask for the password again
 		s.noOffline.write(w)
 		return
 	}
@@ -315,7 +315,7 @@ func (s *server) token(w http.ResponseWriter, r *http.Request) {
 	if !refresh || s.rotates {
 		delete(s.grants, sent)
 	}
-	if (!refresh || s.rotates || s.reissues) && !s.github && s.offline(g.asked) {
+	if (!refresh || s.rotates || s.reissues) && !s.github && s.offline(g.params) {
 		if s.oneToken {
 			delete(s.grants, g.refreshToken)
 		}
@@ -330,12 +330,12 @@ func (s *server) token(w http.ResponseWriter, r *http.Request) {
 
 	if c := s.idToken(g, refresh); c != nil {
 		if c["sub"] = g.name; !refresh {
-			c["nonce"] = g.asked.Get("nonce")
+			c["nonce"] = g.params.Get("nonce")
 		}
-		if s.maxAge && g.asked.Has("max_age") {
+		if s.maxAge && g.params.Has("max_age") {
 			c["auth_time"] = g.session.began.Unix()
 		}
-		if age, limited := maxAgeOf(g.asked); limited && s.login.expiresByMaxAge && !refresh {
+		if age, limited := maxAgeOf(g.params); limited && s.login.expiresByMaxAge && !refresh {
 			c["exp"] = g.session.began.Add(age).Unix()
 		}
 		s.classes.addTo(c, g.session)
@@ -350,7 +350,7 @@ func (s *server) token(w http.ResponseWriter, r *http.Request) {
 func (s *server) bearer(w http.ResponseWriter, r *http.Request) *grant {
 	g := s.grants[strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ")]
 	if g == nil {
-		answer{401, `{"error":"invalid_token"}`}.write(w)
+		errorResponse{401, `{"error":"invalid_token"}`}.write(w)
 	}
 	return g
 }
@@ -376,13 +376,13 @@ func (s *server) endSession(w http.ResponseWriter, r *http.Request) {
 			_, err = signed.Verify(signingKey().Public())
 		}
 		if err != nil {
-			answer{400, `{"error":"invalid_request"}`}.write(w)
+			errorResponse{400, `{"error":"invalid_request"}`}.write(w)
 			return
 		}
 	}
 
 	if at := s.sessionOf(r); at != nil {
-		at.over = true
+		at.ended = true
 	}
 	http.Redirect(w, r, asked.Get("post_logout_redirect_uri")+"?state="+asked.Get("state"), http.StatusFound)
 }
@@ -427,7 +427,7 @@ func (s *server) serveGitHub(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case g == nil:
 	case g.disabled:
-		cmp.Or(s.refusal, answer{403, `{"message":"Sorry. Your account was suspended."}`}).write(w)
+		cmp.Or(s.refusal, errorResponse{403, `{"message":"Sorry. Your account was suspended."}`}).write(w)
 	case path == "user":
 		writeJSON(w, claims{"id": g.number, "login": g.name})
 	case path == "user/emails":

@@ -49,7 +49,7 @@ func (s *server) deleteAccount(name string) {
 }
 
 func (s *server) logins(name string) (n int) {
-	s.change(func() { n = s.accounts[name].asked })
+	s.change(func() { n = s.accounts[name].formsShown })
 	return n
 }
 
@@ -70,7 +70,7 @@ func (s *server) signOut(b *dev.Browser) *http.Response {
 	if cookie, ok := b.Cookie(s.url, sessionCookie); ok {
 		s.change(func() {
 			at := s.sessions[cookie.Value]
-			at.over = true
+			at.ended = true
 			if s.report != nil {
 				next = s.report(s, at)
 			}

@@ -60,21 +60,21 @@ func TestTimeLimitsMatchTheManual(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	c, found := newCompany(t, profiles()), results{}
-	for _, measure := range []func(*company, results){changeGroup, disable, providerDown} {
+	for _, measure := range []func(*company, results){measureRemovedGroup, measureDisabledAccount, measureProviderOutage} {
 		c.elapsed = 0
 		measure(c, found)
 	}
 	checkManual(t, found.table())
 }
 
-func TestSessionLastsAWorkday(t *testing.T) {
+func TestSessionLastsUntilSessionMax(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	// These cover an idle timeout at the provider, a shared refresh token, and rechecks through the browser.
 	c := newCompany(t, []profile{keycloak(), dex(), samlProfiles()[0]})
-	users := c.everywhere("ana")
-	c.until(workday-step, func() {
+	users := c.signInAtAllProviders("ana")
+	c.advanceTo(workday-step, func() {
 		for _, u := range users {
 			if status, text := u.visit("staff"); status != http.StatusOK || u.forms() != 1 {
 				c.t.Fatalf("%s: got status %d after %d login forms, want 200 after 1 form: %s", u, status, u.forms(), text)
@@ -93,7 +93,7 @@ func TestSessionLastsAWorkday(t *testing.T) {
 		}
 	})
 
-	c.until(workday+2*step, func() {})
+	c.advanceTo(workday+2*step, func() {})
 	for _, u := range users {
 		if !u.stream.ends() || u.fetches("staff") {
 			c.t.Errorf("%s: the session or its connection still works after session.max, want both ended", u)
@@ -101,8 +101,8 @@ func TestSessionLastsAWorkday(t *testing.T) {
 	}
 }
 
-func changeGroup(c *company, found results) {
-	users := c.everywhere("ana")
+func measureRemovedGroup(c *company, found results) {
+	users := c.signInAtAllProviders("ana")
 	for _, u := range users {
 		u.at.change(func() { u.groups = []string{"all"} })
 		if u.at.staff == "" {
@@ -110,7 +110,7 @@ func changeGroup(c *company, found results) {
 		}
 	}
 
-	c.until(time.Hour+step, func() {
+	c.advanceTo(time.Hour+step, func() {
 		for _, u := range users {
 			if !found.has(u, lostGroup) && !u.fetches("staff") {
 				found.note(u, lostGroup, c.lasted())
@@ -119,25 +119,25 @@ func changeGroup(c *company, found results) {
 	})
 }
 
-func disable(c *company, found results) {
-	users, out := c.everywhere("bob"), map[*user]time.Duration{}
+func measureDisabledAccount(c *company, found results) {
+	users, deniedAt := c.signInAtAllProviders("bob"), map[*user]time.Duration{}
 	for _, u := range users {
 		u.stream = u.connect("any") // this route depends on neither groups nor email
 		u.at.change(func() { u.disabled = true })
 	}
 
-	c.until(workday+2*step, func() {
+	c.advanceTo(workday+2*step, func() {
 		for _, u := range users {
 			switch {
-			case out[u] == 0 && !u.fetches("any"):
-				out[u] = c.elapsed
+			case deniedAt[u] == 0 && !u.fetches("any"):
+				deniedAt[u] = c.elapsed
 				if u.opens("any") {
 					c.t.Errorf("%s: the disabled user's browser can still open the route, want access denied", u)
 				}
 				found.note(u, disabledUser, c.lasted())
-			case out[u] == 0:
-			case c.elapsed == out[u]+step && !u.stream.open():
-				found.note(u, disabledConn, short(out[u]-step))
+			case deniedAt[u] == 0:
+			case c.elapsed == deniedAt[u]+step && !u.stream.open():
+				found.note(u, disabledConn, short(deniedAt[u]-step))
 			case c.elapsed == workday-step && u.stream.open():
 				found.note(u, disabledConn, short(workday))
 			case c.elapsed == workday+2*step && !u.stream.ends():
@@ -147,13 +147,13 @@ func disable(c *company, found results) {
 	})
 }
 
-func providerDown(c *company, found results) {
-	users := c.everywhere("carol")
+func measureProviderOutage(c *company, found results) {
+	users := c.signInAtAllProviders("carol")
 	for _, s := range c.servers {
 		s.change(func() { s.down = true })
 	}
 
-	c.until(5*time.Hour+step, func() {
+	c.advanceTo(5*time.Hour+step, func() {
 		for _, u := range users {
 			if !found.has(u, outage) && !u.fetches("staff") {
 				found.note(u, outage, c.lasted())
@@ -164,7 +164,7 @@ func providerDown(c *company, found results) {
 	for _, s := range c.servers {
 		s.change(func() { s.down = false })
 	}
-	c.until(c.elapsed+step, func() {})
+	c.advanceTo(c.elapsed+step, func() {})
 
 	for _, u := range users {
 		if status, text := u.visit("staff"); status != http.StatusOK {
@@ -180,8 +180,8 @@ func TestSignOutEndsConnectionsAfterManyRechecks(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	c := newCompany(t, []profile{google(), samlProfiles()[0]})
-	users := c.everywhere("ana")
-	c.until(5*time.Hour, func() {
+	users := c.signInAtAllProviders("ana")
+	c.advanceTo(5*time.Hour, func() {
 		for _, u := range users {
 			if !u.opens("any") || !u.stream.open() {
 				t.Fatalf("%s: the session or its connection ended before the sign-out, want both alive", u)

@@ -108,7 +108,7 @@ func TestRevocationsAreLoggedByName(t *testing.T) {
 }
 
 // This test takes more than retrylog.Grace, but is idle for most of that time.
-func TestPersistentFailuresWarn(t *testing.T) {
+func TestPersistentFailuresAreLoggedAsWarnings(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -136,7 +136,7 @@ func (c *cluster) checkAudit() {
 
 // This test restores a snapshot while a proxy is in the middle of rejoining. No step sequence can force
 // that order, because a node that has exited is restarted before each step.
-func TestRestoreWhileProxyRejoins(t *testing.T) {
+func TestRestoreDuringProxyRejoinKeepsInvariants(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -135,7 +135,7 @@ func notInterrupted() map[string]string {
 	}
 }
 
-func TestEveryMutatingRPCIsInterrupted(t *testing.T) {
+func TestInterruptStepsCoverEveryMutatingRPC(t *testing.T) {
 	t.Parallel()
 	excused := notInterrupted()
 
@@ -162,7 +162,7 @@ func TestEveryMutatingRPCIsInterrupted(t *testing.T) {
 }
 
 // Random sequences may miss a change for a long time, so this test plays each of them.
-func TestInterruptedChanges(t *testing.T) {
+func TestInterruptedChangesAreAtomic(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

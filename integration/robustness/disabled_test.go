@@ -19,8 +19,8 @@ func (c *cluster) disable(args []string) error {
 	c.mesh.DisableAccount(user + "@example.com")
 	c.disabled = append(c.disabled, user)
 
-	unspecify(c.model.labelled("user:" + user))
-	unspecify(c.model.labelled("account:" + user))
+	markUnspecified(c.model.labelled("user:" + user))
+	markUnspecified(c.model.labelled("account:" + user))
 	return nil
 }
 
@@ -45,7 +45,7 @@ func (c *cluster) outlastRecheck([]string) error {
 
 	c.must(c.settle(nil))
 	c.mesh.Drift(recheck + 2*keyring.Skew)
-	unspecify(c.model.filter(func(cred *credential) bool {
+	markUnspecified(c.model.filter(func(cred *credential) bool {
 		return slices.Contains([]credentialKind{sessionToken, adminSession, account, device}, cred.kind)
 	}))
 	c.model.revoke(sessions, revocation{covers: c.awaitFreshViews()})

@@ -204,7 +204,7 @@ func (s *sequence) addEtcdRestores(random *rand.Rand) {
 	}
 }
 
-func TestEtcdRestoreLiftsNoRevocation(t *testing.T) {
+func TestEtcdRestoreKeepsRevocationsInForce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

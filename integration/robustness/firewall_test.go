@@ -64,7 +64,7 @@ func (c *cluster) replaceableLeader() (leader *machine) {
 	return leader
 }
 
-func TestOneWayPartition(t *testing.T) {
+func TestLeaderFailsOverDuringOneWayPartition(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

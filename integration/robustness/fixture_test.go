@@ -94,7 +94,7 @@ func tally[T any](items []T, word func(T) string) string {
 }
 
 // wordIf returns word if the condition holds, and otherwise the empty string.
-func only(condition bool, word string) string {
+func wordIf(condition bool, word string) string {
 	if condition {
 		return word
 	}
@@ -123,7 +123,7 @@ func (f *fixture) describeKeys(word func(*iapmeshv1.ProvisioningKey) string) fun
 	return func() string {
 		keys := read(f.cluster, iapmeshv1.KeyServiceClient.ListKeys, &iapmeshv1.ListKeysRequest{}).Keys
 		return tally(keys, func(k *iapmeshv1.ProvisioningKey) string {
-			return only(k.Name == f.name || strings.HasPrefix(k.Name, f.name+"-"), word(k))
+			return wordIf(k.Name == f.name || strings.HasPrefix(k.Name, f.name+"-"), word(k))
 		})
 	}
 }
@@ -136,7 +136,7 @@ func (f *fixture) keyStates() string {
 func (f *fixture) describeNodes(word func(*iapmeshv1.Node) string) func() string {
 	return func() string {
 		nodes := read(f.cluster, iapmeshv1.NodeServiceClient.ListNodes, &iapmeshv1.ListNodesRequest{}).Nodes
-		return tally(nodes, func(n *iapmeshv1.NodeStatus) string { return only(n.Node.Region == f.name, word(n.Node)) })
+		return tally(nodes, func(n *iapmeshv1.NodeStatus) string { return wordIf(n.Node.Region == f.name, word(n.Node)) })
 	}
 }
 
@@ -176,7 +176,7 @@ func (f *fixture) newJoin(secret keyring.ProvisioningSecret, index int) func(con
 	// those cookies (SECURITY.md).
 	f.node = id
 	f.audit.mayLose(keyring.NodeID(id.NodeKey().Public().(ed25519.PublicKey)))
-	unspecify(f.model.filter((*credential).isRenewalSecret))
+	markUnspecified(f.model.filter((*credential).isRenewalSecret))
 
 	// Like a machine, each node has its own address, and so its own rate limit.
 	from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 1, byte(1+index))}}

@@ -119,7 +119,7 @@ type interruption struct {
 	held    chan *nodetest.Region // receives the leader when it waits at the fault point
 	resumed chan struct{}         // closed to let the leader continue
 
-	struck    bool
+	injected  bool
 	succeeded bool     // the response that was dropped reported success
 	cancelled bool     // the caller has given up, so it does not know the outcome
 	crashed   *machine // the killed leader, if it still needs a restart
@@ -179,7 +179,7 @@ func (in *interruption) call() error {
 	defer resume()
 
 	err := in.callAs(ctx, in.node, func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		if in.struck {
+		if in.injected {
 			return in.send(ctx, conn, o...)
 		}
 
@@ -188,7 +188,7 @@ func (in *interruption) call() error {
 			return err
 		}
 
-		in.struck = true
+		in.injected = true
 		switch in.fault {
 		case cancelCaller:
 			in.cancelled = true

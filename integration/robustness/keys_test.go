@@ -173,7 +173,7 @@ func (c *cluster) revokeKey(args []string) error {
 // cascade evicts the proxies that joined with any key of a revoked rotation chain. The model does not
 // specify what happens to the proxies of an earlier chain with the same name.
 func (c *cluster) cascade(resp *iapmeshv1.RevokeKeyResponse, quarantine bool) {
-	unspecify(c.model.filter(func(cred *credential) bool { // including the proxies that have left
+	markUnspecified(c.model.filter(func(cred *credential) bool { // including the proxies that have left
 		return cred.isRenewalSecret() ||
 			slices.ContainsFunc(cred.labels, func(l string) bool { return strings.HasPrefix(l, "at:p") })
 	}))

@@ -35,7 +35,7 @@ func (f *fixture) rotateKeyTrial() *trial {
 	return &trial{
 		send: unary(iapmeshv1.KeyServiceClient.RotateKey, f.rotation(successor)),
 		observe: f.describeKeys(func(k *iapmeshv1.ProvisioningKey) string {
-			return only(k.Id == successor.ID(), "new ") + short(k.State)
+			return wordIf(k.Id == successor.ID(), "new ") + short(k.State)
 		}),
 		want: "1 RETIRING, 1 new ACTIVE",
 	}
@@ -151,7 +151,7 @@ func (f *fixture) rotateCATrial() *trial {
 	return &trial{
 		send: unary(iapmeshv1.InternalKeyServiceClient.RotateAuthority, &iapmeshv1.RotateAuthorityRequest{}),
 		observe: func() string {
-			return tally(list(), func(a *iapmeshv1.AuthorityStatus) string { return only(!old[a.Authority.Serial], "new") })
+			return tally(list(), func(a *iapmeshv1.AuthorityStatus) string { return wordIf(!old[a.Authority.Serial], "new") })
 		},
 		want: "1 new", finish: f.awaitNewCA,
 	}
@@ -194,7 +194,7 @@ func (f *fixture) rotateSessionKeysTrial() *trial {
 
 	observe := func() string {
 		keys := f.signingKeys(func(k *iapmeshv1.SigningKey) bool { return k.Region == f.name && k.Node != "" })
-		return tally(keys, func(k *iapmeshv1.SigningKey) string { return short(k.State) + only(k.RotateRequested, " due") })
+		return tally(keys, func(k *iapmeshv1.SigningKey) string { return short(k.State) + wordIf(k.RotateRequested, " due") })
 	}
 
 	f.eventually("liveness", func() error {
@@ -228,7 +228,7 @@ func (f *fixture) replaceSSHCAsTrial() *trial {
 		if slices.ContainsFunc(old, same) {
 			return "old " + short(k.State)
 		}
-		return only(!slices.ContainsFunc(earlier, same) && slices.ContainsFunc(old, sameRegion), "new "+short(k.State))
+		return wordIf(!slices.ContainsFunc(earlier, same) && slices.ContainsFunc(old, sameRegion), "new "+short(k.State))
 	}
 
 	return &trial{

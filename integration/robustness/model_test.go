@@ -150,7 +150,7 @@ func (m *model) lift() {
 func (m *model) lose(match func(*revocation) bool) {
 	for _, r := range m.revocations(match) {
 		r.void = true
-		unspecify(m.filter(func(c *credential) bool { return slices.Contains(c.revocations, r) }))
+		markUnspecified(m.filter(func(c *credential) bool { return slices.Contains(c.revocations, r) }))
 	}
 }
 
@@ -159,7 +159,7 @@ func (m *model) lose(match func(*revocation) bool) {
 func (m *model) rewind(backupAt int) {
 	m.offlineFrom = m.now // a backup may lack the end of a sign-in
 	m.lose(func(r *revocation) bool { return r.holder != nil })
-	unspecify(m.filter(func(c *credential) bool { return c.createdAt > backupAt || len(c.revocations) > 0 }))
+	markUnspecified(m.filter(func(c *credential) bool { return c.createdAt > backupAt || len(c.revocations) > 0 }))
 }
 
 // converge records that every node has learned of every revocation.
@@ -169,7 +169,7 @@ func (m *model) converge() {
 	}
 }
 
-func unspecify(credentials []*credential) {
+func markUnspecified(credentials []*credential) {
 	for _, c := range credentials {
 		c.unspecified = true
 	}

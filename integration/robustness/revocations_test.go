@@ -196,7 +196,7 @@ func (c *cluster) deactivate(args []string) error {
 	c.must(json.Unmarshal([]byte(body), &created))
 
 	c.markStale()
-	unspecify(c.model.labelled("user:" + user))
+	markUnspecified(c.model.labelled("user:" + user))
 	status, body = m.SCIM(http.MethodPatch, "Users/"+created.ID,
 		`{"Operations": [{"op": "replace", "path": "active", "value": false}]}`)
 	if status != http.StatusOK {
@@ -226,9 +226,9 @@ func (c *cluster) unblockDevice([]string) error {
 // lost.
 func (c *cluster) distrust(m *machine) {
 	m.stale = true
-	unspecify(c.model.labelled("at:" + m.nodeName()))
+	markUnspecified(c.model.labelled("at:" + m.nodeName()))
 	// The node may have seen any renewal cookie, so the mesh invalidates all of them (SECURITY.md).
-	unspecify(c.model.filter((*credential).isRenewalSecret))
+	markUnspecified(c.model.filter((*credential).isRenewalSecret))
 	c.model.lose(func(r *revocation) bool { return r.holder == m })
 	c.audit.mayLose(m.id())
 	c.distrusted = append(c.distrusted, m.nodeName())
@@ -325,7 +325,7 @@ func (c *cluster) revokeSigningKeys(args []string) error {
 	}
 
 	c.model.offlineFrom = c.model.now // other proxies may have renewed a forged session
-	unspecify(c.model.labelled("at:" + m.nodeName()))
+	markUnspecified(c.model.labelled("at:" + m.nodeName()))
 	c.revoked(c.model.labelled("signed-by:"+m.id()), revocation{covers: c.awaitRollout(rollout)})
 	return nil
 }

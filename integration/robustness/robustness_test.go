@@ -115,7 +115,7 @@ func TestReplay(t *testing.T) {
 }
 
 // Each sequence is a combination of events that is known to be dangerous.
-func TestKnownSequences(t *testing.T) {
+func TestKnownDangerousSequencesKeepInvariants(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -76,7 +76,7 @@ func (f *fixture) acceptLossTrial() *trial {
 func (f *fixture) adminStates() string {
 	admins := read(f.cluster, iapmeshv1.AdminServiceClient.ListAdmins, &iapmeshv1.ListAdminsRequest{}).Admins
 	return tally(admins, func(a *iapmeshv1.Admin) string {
-		return only(a.Name == f.name, only(a.RevokedAt != nil, "revoked ")+"administrator")
+		return wordIf(a.Name == f.name, wordIf(a.RevokedAt != nil, "revoked ")+"administrator")
 	})
 }
 
@@ -115,7 +115,7 @@ func (f *fixture) blockRequest() *iapmeshv1.RevokeRequest {
 func (f *fixture) blocks() string {
 	list := read(f.cluster, iapmeshv1.RevocationServiceClient.ListRevocations, &iapmeshv1.ListRevocationsRequest{})
 	return tally(list.Revocations, func(r *iapmeshv1.RevocationStatus) string {
-		return only(r.Revocation.Value == f.subject() && r.Revocation.Block, only(r.Revision == nil, "uncommitted ")+"block")
+		return wordIf(r.Revocation.Value == f.subject() && r.Revocation.Block, wordIf(r.Revision == nil, "uncommitted ")+"block")
 	})
 }
 
@@ -162,7 +162,7 @@ func (f *fixture) services(count int) *iapmeshv1.ApplyRequest {
 func (f *fixture) countServices() string {
 	list := read(f.cluster, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{Kind: "Service"})
 	return tally(list.Resources, func(r *iapmeshv1.Resource) string {
-		return only(strings.HasPrefix(r.Name, f.name+"-"), "services")
+		return wordIf(strings.HasPrefix(r.Name, f.name+"-"), "services")
 	})
 }
 
@@ -223,7 +223,7 @@ func (f *fixture) endWritesTrial() *trial {
 
 func (f *fixture) lostCommits() string {
 	resp := read(f.cluster, iapmeshv1.HistoryServiceClient.GetLostCommits, &iapmeshv1.GetLostCommitsRequest{})
-	return only(resp.Lost != nil, "lost commits")
+	return wordIf(resp.Lost != nil, "lost commits")
 }
 
 // settleLostCommitsTrial applies only after a lose-commits step that the mesh has noticed.
@@ -243,7 +243,7 @@ func (f *fixture) restoration() string {
 }
 
 func describeRestoration(epoch uint64, phase iapmeshv1.RestorationPhase, accepted bool) string {
-	return fmt.Sprint("epoch ", epoch, " in ", phase, only(accepted, ", list accepted"))
+	return fmt.Sprint("epoch ", epoch, " in ", phase, wordIf(accepted, ", list accepted"))
 }
 
 func (f *fixture) restoreTrial() *trial {

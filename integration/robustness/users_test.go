@@ -175,7 +175,7 @@ func (c *cluster) stepUp(args []string) error {
 	}
 
 	if user != b.user { // switching accounts may end the sessions of the previous account
-		unspecify(c.model.labelled(b.labels[0]))
+		markUnspecified(c.model.labelled(b.labels[0]))
 	}
 	return c.startSession(m, b, signInPath+"&step_up=mfa", user)
 }
@@ -192,7 +192,7 @@ func (c *cluster) signOut(args []string) error {
 
 	delete(c.browsers, args[1])
 	sessions := c.model.labelled(b.labels[0])
-	unspecify(sessions)
+	markUnspecified(sessions)
 
 	req, err := http.NewRequestWithContext(c.t.Context(), http.MethodPost,
 		m.URL(nodetest.EchoHost, "/.iapmesh/sign_out"), nil)

@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/action"
 )
 
-func TestEveryActionHasARow(t *testing.T) {
+func TestEveryActionHasNameAndControlNodeRecordKind(t *testing.T) {
 	t.Parallel()
 	for _, a := range action.All() {
 		row := a.Row()
@@ -31,7 +31,7 @@ func TestEveryActionHasARow(t *testing.T) {
 
 // bypassCalls lists the methods that could change the mesh or record an action without txn.Writer.Act, each
 // with the files that are allowed to call it.
-var waysAround = map[string][]string{
+var bypassCalls = map[string][]string{
 	"Update":             {"control/secrets/secret.go"}, // UpdateWithKey, which is offered to other programs
 	"UpdateConcurrently": nil,
 	"UpdateWithKey":      nil,
@@ -47,7 +47,7 @@ var waysAround = map[string][]string{
 	"NoteOfRequest": nil,
 }
 
-func findWaysAround(t *testing.T, name string, source []byte) (found []string) {
+func findBypassCalls(t *testing.T, name string, source []byte) (found []string) {
 	t.Helper()
 	file, err := parser.ParseFile(token.NewFileSet(), name, source, parser.SkipObjectResolution)
 	if err != nil {
@@ -64,12 +64,12 @@ func findWaysAround(t *testing.T, name string, source []byte) (found []string) {
 			return true
 		}
 
-		way := method.Sel.Name
-		if way == "Record" && len(call.Args) == 4 {
-			way = "Record(ctx, kind)"
+		methodName := method.Sel.Name
+		if methodName == "Record" && len(call.Args) == 4 {
+			methodName = "Record(ctx, kind)"
 		}
-		if allowed, listed := waysAround[way]; listed && !slices.Contains(allowed, name) {
-			found = append(found, way)
+		if allowed, listed := bypassCalls[methodName]; listed && !slices.Contains(allowed, name) {
+			found = append(found, methodName)
 		}
 		return true
 	})
@@ -77,10 +77,10 @@ func findWaysAround(t *testing.T, name string, source []byte) (found []string) {
 }
 
 // This test scans all the code that a node runs: the services, the leader's tasks and the console.
-func TestNothingGoesAroundAct(t *testing.T) {
+func TestNodeCodeDoesNotBypassAct(t *testing.T) {
 	t.Parallel()
-	slip := "package p; func f() { s.Update(ctx, what, decide); s.Record(ctx, kind, by, nil); s.Store.Commit(t.Ctx, c) }"
-	if found := findWaysAround(t, "slip.go", []byte(slip)); len(found) != 3 {
+	sample := "package p; func f() { s.Update(ctx, what, decide); s.Record(ctx, kind, by, nil); s.Store.Commit(t.Ctx, c) }"
+	if found := findBypassCalls(t, "slip.go", []byte(sample)); len(found) != 3 {
 		t.Fatalf("bypass calls found in the sample = %q, want 3", found)
 	}
 
@@ -95,8 +95,8 @@ func TestNothingGoesAroundAct(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		for _, way := range findWaysAround(t, name, source) {
-			t.Errorf("node/%s calls %s: use Act, so that the change is committed with its audit record", name, way)
+		for _, methodName := range findBypassCalls(t, name, source) {
+			t.Errorf("node/%s calls %s: use Act, so that the change is committed with its audit record", name, methodName)
 		}
 		return nil
 	})

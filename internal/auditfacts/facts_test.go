@@ -144,7 +144,7 @@ var storedRecords = map[string]struct {
 			Lacks: auditfacts.LacksRoutes}},
 }
 
-func TestFactsOfEveryKind(t *testing.T) {
+func TestOfDerivesFactsForEveryRecordKind(t *testing.T) {
 	t.Parallel()
 
 	missing := auditfacts.StoredKinds()
@@ -169,7 +169,7 @@ func TestFactsOfEveryKind(t *testing.T) {
 	}
 }
 
-func TestActionsThatAreNotChanges(t *testing.T) {
+func TestEveryActionIsChangeExceptListedOnes(t *testing.T) {
 	t.Parallel()
 	want := []action.Action{action.ReadPrivateKey, action.BeginAdminSession, action.TestWebhook,
 		action.DropWebhookMessage, action.SaveSnapshot, action.ExportSignIns, action.NoteMissingCommits,
@@ -200,7 +200,7 @@ func TestAddCaller(t *testing.T) {
 	}
 }
 
-func TestFactsOfARequestDoNotAllocate(t *testing.T) { //nolint:paralleltest // it counts allocations
+func TestOfDoesNotAllocateForRequestRecord(t *testing.T) { //nolint:paralleltest // it counts allocations
 	record := must.Get(audit.Decode([]byte(storedRecords["service call"].json)))
 	record.SourceIP = "192.0.2.7"
 

@@ -26,7 +26,7 @@ func (a aggregator) summarize(
 		Refusals: []*iapmeshv1.RefusalCount{{Route: "billing", Records: n}}}, nil
 }
 
-func TestEachRecordCountsOnce(t *testing.T) {
+func TestSummariesCountReplicatedRecordsOnce(t *testing.T) {
 	t.Parallel()
 	for name, aggregators := range map[string][]aggregator{
 		"no copies":                    {{7, 0}, {3, 0}},
@@ -54,7 +54,7 @@ func TestEachRecordCountsOnce(t *testing.T) {
 	}
 }
 
-func TestAddActivitySumsUsesOfTheKey(t *testing.T) {
+func TestAddActivitySumsKeyUsageCounters(t *testing.T) {
 	t.Parallel()
 	total := &iapmeshv1.KeyActivity{Joins: 1, JoinsRefused: 2, CallsRefused: 3}
 

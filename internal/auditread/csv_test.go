@@ -23,7 +23,7 @@ func csvRowOf(t *testing.T, id string, r *audit.Record) string {
 	return out.String()
 }
 
-func TestARecordIsOneRowOfCSV(t *testing.T) {
+func TestWriteCSVWritesOneRowPerRecord(t *testing.T) {
 	t.Parallel()
 	got := csvRowOf(t, "n1/r/7", &audit.Record{
 		Kind: audit.KindDecision, Time: time.Date(2026, 12, 1, 9, 0, 0, 0, time.UTC), RequestID: "4f1c",
@@ -58,7 +58,7 @@ func TestCSVHasGatewayColumns(t *testing.T) {
 	}
 }
 
-func TestCSVHasTheFactsOfAJoin(t *testing.T) {
+func TestCSVRowIncludesJoinDetails(t *testing.T) {
 	t.Parallel()
 	got := csvRowOf(t, "id", &audit.Record{Kind: audit.KindJoin, Actor: audit.Actor{Subject: "key/k1"},
 		Detail: map[string]string{"decision": "refused", "source": "10.0.0.7", "reason": "revoked"}})
@@ -69,7 +69,7 @@ func TestCSVHasTheFactsOfAJoin(t *testing.T) {
 	}
 }
 
-func hostileTexts() map[string]string {
+func formulaInjectionCases() map[string]string {
 	return map[string]string{
 		"=1+1": "'=1+1", "+1": "'+1", "-1": "'-1", "@SUM(A1)": "'@SUM(A1)", "＝1": "'＝1", "＠A": "'＠A",
 		"  =1": "'  =1", "\u00a0\u3000=1": "'\u00a0\u3000=1", "\ufeff\u200b=1": "'\ufeff\u200b=1",
@@ -79,9 +79,9 @@ func hostileTexts() map[string]string {
 	}
 }
 
-func TestAFormulaGetsAnApostrophe(t *testing.T) {
+func TestCSVEscapesSpreadsheetFormulas(t *testing.T) {
 	t.Parallel()
-	for text, want := range hostileTexts() {
+	for text, want := range formulaInjectionCases() {
 		row, err := csv.NewReader(strings.NewReader(csvRowOf(t, text, &audit.Record{}))).Read()
 		if err != nil || row[22] != want {
 			t.Errorf("CSV row for the ID %q = %q, want the ID cell %q (error: %v)", text, row, want, err)
@@ -91,8 +91,8 @@ func TestAFormulaGetsAnApostrophe(t *testing.T) {
 
 // No cell may start a formula, however the file is split. Spreadsheets split at commas, or at semicolons
 // and tabs; in the latter case, they may ignore quotes.
-func FuzzNoCellIsAFormula(f *testing.F) {
-	for text := range hostileTexts() {
+func FuzzCSVCellsAreNeverFormulas(f *testing.F) {
+	for text := range formulaInjectionCases() {
 		f.Add(text)
 	}
 	formula := regexp.MustCompile("^[\\s\\pZ\\p{Cc}\\p{Cf}\"]*[-=+@＝＋－＠]")
@@ -116,8 +116,8 @@ func FuzzNoCellIsAFormula(f *testing.F) {
 			t.Fatalf("reading the CSV: error %v, want 3 valid rows on 3 lines: %q", err, all)
 		}
 
-		otherwise := strings.FieldsFunc(all, func(r rune) bool { return strings.ContainsRune(";\t\r\n", r) })
-		for _, cell := range slices.Concat(rows[1], rows[2], otherwise) {
+		semicolonCells := strings.FieldsFunc(all, func(r rune) bool { return strings.ContainsRune(";\t\r\n", r) })
+		for _, cell := range slices.Concat(rows[1], rows[2], semicolonCells) {
 			if formula.MatchString(cell) {
 				t.Errorf("cell %q would be evaluated as a formula, want it escaped", cell)
 			}

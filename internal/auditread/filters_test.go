@@ -35,7 +35,7 @@ func (a *oldAggregator) Recv() (*iapmeshv1.QueryResponse, error) {
 	return &iapmeshv1.QueryResponse{}, nil
 }
 
-func TestIgnoredFilterIsAnError(t *testing.T) {
+func TestQueryFailsIfAggregatorIgnoresFilter(t *testing.T) {
 	t.Parallel()
 	for req, supported := range map[*iapmeshv1.QueryRequest]bool{
 		{Route: "wiki"}: true, {Device: "laptops/a"}: false, {Region: "eu"}: false,

@@ -103,7 +103,7 @@ func checkMessages(t *testing.T, req *query, messages []string, want string) {
 	}
 }
 
-func TestKeyNameCoversEveryKey(t *testing.T) {
+func TestPlanExpandsKeyNameToAllKeyIDs(t *testing.T) {
 	t.Parallel()
 	issue := audit.Record{Kind: audit.KindAdmin}.With("action", "key.issue")
 	rotation := audit.Record{Kind: audit.KindRotation}.With("action", "key.rotate")
@@ -150,7 +150,7 @@ func TestFailedLookupIsReportedAndNotRepeated(t *testing.T) {
 	}
 }
 
-func TestUnknownKindAndRegion(t *testing.T) {
+func TestPlanReportsUnknownKindOrRegion(t *testing.T) {
 	t.Parallel()
 	planner := newPlanner(&storedLog{records: []audit.Record{{Kind: audit.KindRun, Region: "eu-east"}}})
 	for req, want := range map[*query]string{
@@ -166,7 +166,7 @@ func TestUnknownKindAndRegion(t *testing.T) {
 	}
 }
 
-func TestOldAggregatorIsReported(t *testing.T) {
+func TestPlanReportsGapsOfOldAggregator(t *testing.T) {
 	t.Parallel()
 	planner := newPlanner(&storedLog{})
 	planner.Aggregators[0].Node.Features = feature.All().Of("0.6")
@@ -193,7 +193,7 @@ func TestOldAggregatorIsReported(t *testing.T) {
 	}
 }
 
-func TestOldControlNodeIsReported(t *testing.T) {
+func TestPlanReportsGapsOfOldControlNode(t *testing.T) {
 	t.Parallel()
 	planner := newPlanner(&storedLog{})
 	planner.ControlNodes[0].Features = feature.All().Of("0.6")
@@ -210,7 +210,7 @@ func TestOldControlNodeIsReported(t *testing.T) {
 	}
 }
 
-func TestPeriodBeforeUpgradeIsReported(t *testing.T) {
+func TestPlanReportsGapForPeriodBeforeUpgrade(t *testing.T) {
 	t.Parallel()
 	run := func(n int) audit.Record { return audit.Record{Kind: audit.KindRun, Time: day(n)} }
 	planner := newPlanner(&storedLog{records: []audit.Record{
@@ -230,7 +230,7 @@ func TestPeriodBeforeUpgradeIsReported(t *testing.T) {
 	}
 }
 
-func TestGapBeforeTheOldestRecordOfALimitedAnswerIsDropped(t *testing.T) {
+func TestGapsSinceOmitsGapsThatEndedEarlier(t *testing.T) {
 	t.Parallel()
 	planner := newPlanner(&storedLog{records: []audit.Record{{Kind: audit.KindRun, Time: day(1)},
 		audit.Record{Kind: audit.KindRun, Time: day(3)}.With("version", "v0.7.0")}})

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAskAllAsksAtOnceAndKeepsTheOrder(t *testing.T) {
+func TestAskAllQueriesConcurrentlyAndKeepsOrder(t *testing.T) {
 	t.Parallel()
 	var asked sync.WaitGroup
 	asked.Add(3)
@@ -28,17 +28,17 @@ func TestAskAllAsksAtOnceAndKeepsTheOrder(t *testing.T) {
 	}
 }
 
-func TestMergeSortsAndDropsCopies(t *testing.T) {
+func TestMergeSortsAndDropsDuplicates(t *testing.T) {
 	t.Parallel()
-	second := map[string]int64{"a": 2, "b": 1, "c": 2}
+	timestamps := map[string]int64{"a": 2, "b": 1, "c": 2}
 	got := auditread.Merge([]string{"c", "a", "b", "c", "a"},
-		func(id string) time.Time { return time.Unix(second[id], 0) }, func(id string) string { return id })
+		func(id string) time.Time { return time.Unix(timestamps[id], 0) }, func(id string) string { return id })
 	if want := []string{"b", "a", "c"}; !slices.Equal(got, want) {
 		t.Errorf("Merge = %v, want %v", got, want)
 	}
 }
 
-func TestARecordThatTwoAggregatorsHoldIsShownOnce(t *testing.T) {
+func TestOnceDeduplicatesRecordsFromTwoAggregators(t *testing.T) {
 	t.Parallel()
 	const maxOnce = 100_000 // number of record IDs that Once remembers
 	shown := 0
@@ -57,7 +57,7 @@ func TestARecordThatTwoAggregatorsHoldIsShownOnce(t *testing.T) {
 	}
 }
 
-func TestARecordThatTwoLeadersHaveWrittenIsShownOnce(t *testing.T) {
+func TestOnceDeduplicatesRecordWrittenByTwoLeaders(t *testing.T) {
 	t.Parallel()
 	first := audit.Record{Kind: audit.KindAdmin, Time: time.Unix(1, 0), Node: "a", Region: "eu",
 		Detail: map[string]string{"action": "apply", "revision": "1.7"}}

@@ -57,7 +57,7 @@ func everyAction() (all []audit.Record) {
 	return all
 }
 
-func TestEveryKindActionAndEventHasASentence(t *testing.T) {
+func TestEveryKindActionAndEventHasSummary(t *testing.T) {
 	t.Parallel()
 	records := everyAction()
 	for _, name := range auditnames.Kinds("../..") {
@@ -90,7 +90,7 @@ func TestEveryKindActionAndEventHasASentence(t *testing.T) {
 	}
 }
 
-func TestRefusedOrFailedActionIsAnAttempt(t *testing.T) {
+func TestRefusedOrFailedActionIsSummarizedAsAttempt(t *testing.T) {
 	t.Parallel()
 	records := append(everyAction(), change("from.the-future"), audit.Record{Kind: audit.KindSignIn},
 		audit.Record{Kind: audit.KindSignOut})
@@ -108,7 +108,7 @@ func TestRefusedOrFailedActionIsAnAttempt(t *testing.T) {
 	}
 }
 
-func TestSentences(t *testing.T) {
+func TestOfSummarizesRecords(t *testing.T) {
 	t.Parallel()
 	join := audit.Record{Kind: audit.KindJoin}
 	signIn := audit.Record{Kind: audit.KindSignIn}

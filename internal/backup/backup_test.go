@@ -13,18 +13,18 @@ import (
 )
 
 // recordingStream is a fake restore stream that records the requests that are sent.
-type sent struct {
+type recordingStream struct {
 	grpc.ClientStreamingClient[iapmeshv1.RestoreRequest, iapmeshv1.RestoreResponse]
 	parts []*iapmeshv1.RestoreRequest
 }
 
-func (s *sent) Send(r *iapmeshv1.RestoreRequest) error {
+func (s *recordingStream) Send(r *iapmeshv1.RestoreRequest) error {
 	s.parts = append(s.parts, r)
 	return nil
 }
 
 // A dry run must send neither a key nor any secret that a key decrypts, because its files may be kept.
-func TestADryRunSendsNoKey(t *testing.T) {
+func TestDryRunSendsNoKeysOrSecrets(t *testing.T) {
 	t.Parallel()
 	snapshot := &snapshotfile.Snapshot{
 		Header: snapshotfile.Header{Mesh: "m-1", OpeningKey: []byte("the private key"),
@@ -34,7 +34,7 @@ func TestADryRunSendsNoKey(t *testing.T) {
 	}
 
 	for _, dry := range []bool{true, false} {
-		var s sent
+		var s recordingStream
 		r := backup.Restoring{Snapshot: snapshot, Statement: &keyring.RestorationStatement{DryRun: dry}}
 		if err := backup.Send(&r, &s); err != nil {
 			t.Fatal(err)

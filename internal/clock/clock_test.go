@@ -43,7 +43,7 @@ func (m *machine) restart(later time.Duration) {
 	}
 }
 
-func TestJumpsWaitForRunningTime(t *testing.T) {
+func TestJumpIsConfirmedOnlyAfterHoldTime(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		events     func(*machine)
@@ -78,7 +78,7 @@ func TestJumpsWaitForRunningTime(t *testing.T) {
 	}
 }
 
-func TestAMachineThatRunsAnHourADayKeepsUp(t *testing.T) {
+func TestConfirmedTimeKeepsUpWithOneHourOfDailyUptime(t *testing.T) {
 	t.Parallel()
 	for name, night := range map[string]func(*machine, time.Duration){
 		"sleeps": (*machine).jump, "is off": (*machine).restart,
@@ -94,7 +94,7 @@ func TestAMachineThatRunsAnHourADayKeepsUp(t *testing.T) {
 	}
 }
 
-func TestManyJumpsAreMergedAndConfirmedLate(t *testing.T) {
+func TestManyJumpsAreMergedWithoutEarlyConfirmation(t *testing.T) {
 	t.Parallel()
 	m := newMachine(t)
 	for range 1000 {
@@ -118,7 +118,7 @@ func TestManyJumpsAreMergedAndConfirmedLate(t *testing.T) {
 	}
 }
 
-func TestOnlyTimesOfARetractedJumpAreMisdated(t *testing.T) {
+func TestMisdatedMatchesOnlyTimesWithinRetractedJump(t *testing.T) {
 	t.Parallel()
 	m := newMachine(t)
 	right := m.Read().Now
@@ -142,7 +142,7 @@ func TestOnlyTimesOfARetractedJumpAreMisdated(t *testing.T) {
 	}
 }
 
-func TestAClockWithoutItsFileBeginsAtTheGivenTime(t *testing.T) {
+func TestLoadUsesGivenTimeIfFileIsMissingOrInvalid(t *testing.T) {
 	t.Parallel()
 	for _, content := range []string{"", "{", "{}"} {
 		m := newMachine(t)
@@ -157,7 +157,7 @@ func TestAClockWithoutItsFileBeginsAtTheGivenTime(t *testing.T) {
 	}
 }
 
-func TestElapsedCountsSleepAndIgnoresAJumpBack(t *testing.T) {
+func TestElapsedCountsSleepAndIgnoresBackwardJump(t *testing.T) {
 	t.Parallel()
 	from := time.Now()
 	for jump, want := range map[time.Duration]time.Duration{day: day + time.Second, -day: time.Second} {

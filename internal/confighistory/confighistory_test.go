@@ -15,7 +15,7 @@ import (
 
 // Reverse is tested against a real leader, in node/control.
 
-func TestLeaderWithoutTheServiceIsReportedAsOutdated(t *testing.T) {
+func TestLeaderWithoutHistoryServiceReturnsErrUnsupported(t *testing.T) {
 	t.Parallel()
 	listener, server := must.Get(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer()
 	go func() { _ = server.Serve(listener) }()

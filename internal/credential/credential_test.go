@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/credential"
 )
 
-func TestCredentialsOfSystemd(t *testing.T) {
+func TestReadAcceptsGroupReadableFilesOnlyFromSystemd(t *testing.T) {
 	systemd, other := t.TempDir(), t.TempDir()
 	t.Setenv("CREDENTIALS_DIRECTORY", systemd)
 	write := func(dir, name string, mode fs.FileMode) string {

@@ -18,7 +18,7 @@ import (
 
 // startTLSServers serves h over TLS for echo.localhost and auth.localhost on n ports. It returns a client
 // configuration that trusts the servers, and the ports.
-func site(t *testing.T, h http.Handler, n int) (dev.Config, []string) {
+func startTLSServers(t *testing.T, h http.Handler, n int) (dev.Config, []string) {
 	t.Helper()
 	authority, err := ca.Open(t.TempDir())
 	if err != nil {
@@ -46,9 +46,9 @@ func site(t *testing.T, h http.Handler, n int) (dev.Config, []string) {
 	return dev.Config{CA: authority.Pool()}, ports
 }
 
-func TestClientFindsLocalhostNames(t *testing.T) {
+func TestClientResolvesLocalhostNames(t *testing.T) {
 	t.Parallel()
-	config, ports := site(t,
+	config, ports := startTLSServers(t,
 		http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.Host, " ", r.Proto) }), 1)
 
 	for _, test := range []struct {
@@ -89,7 +89,7 @@ func TestClientFindsLocalhostNames(t *testing.T) {
 	}
 }
 
-func TestCookiesFollowABrowsersRules(t *testing.T) {
+func TestJarFollowsBrowserCookieRules(t *testing.T) {
 	t.Parallel()
 	parse := func(s string) *url.URL {
 		u, err := url.Parse(s)
@@ -149,9 +149,9 @@ func TestCookiesFollowABrowsersRules(t *testing.T) {
 	}
 }
 
-func TestBrowserKeepsItsCookieOnEveryPort(t *testing.T) {
+func TestBrowserSendsCookieToAllPortsOfHost(t *testing.T) {
 	t.Parallel()
-	config, ports := site(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	config, ports := startTLSServers(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if c, err := r.Cookie("__Host-s"); err == nil {
 			fmt.Fprint(w, c.Value)
 			return
@@ -181,9 +181,9 @@ func TestBrowserKeepsItsCookieOnEveryPort(t *testing.T) {
 	browser.Client.CloseIdleConnections()
 }
 
-func TestBrowserBehavesAsOne(t *testing.T) {
+func TestBrowserFollowsRedirectsAndSubmitsForms(t *testing.T) {
 	t.Parallel()
-	config, ports := site(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	config, ports := startTLSServers(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		h := r.Header
 		w.Header().Set("Content-Type", "text/html")
 		switch r.URL.Path {

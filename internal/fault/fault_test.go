@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestEveryKindHasOneCodeAndOneStatus(t *testing.T) {
+func TestEveryKindHasUniqueGRPCCodeAndHTTPStatus(t *testing.T) {
 	t.Parallel()
 	codesSeen, statusesSeen := map[codes.Code]fault.Kind{}, map[int]fault.Kind{}
 	for _, k := range fault.Kinds() {
@@ -42,7 +42,7 @@ func TestEveryCodeHasAKind(t *testing.T) {
 	}
 }
 
-func TestAKindSurvivesTheWire(t *testing.T) {
+func TestKindSurvivesGRPCStatusRoundTrip(t *testing.T) {
 	t.Parallel()
 	for _, k := range fault.Kinds() {
 		sent := fmt.Errorf("join eu-west: %w", fault.New(k, "the reason"))

@@ -16,7 +16,7 @@ import (
 
 func relay(err error) error { return fault.FromStatus(fault.ToStatus(err)) }
 
-func TestInfoSurvivesRelays(t *testing.T) {
+func TestInfoSurvivesGRPCStatusRoundTrips(t *testing.T) {
 	t.Parallel()
 	missing := fault.About(fault.New(fault.NotFound, "x"), "route/a")
 	used := fault.WithCode(fault.New(fault.Conflict, "x"), "in_use", "group/a, \"b\"", "route/a")

@@ -88,7 +88,7 @@ func TestOfRecord(t *testing.T) {
 	}
 }
 
-func TestFeaturesOfARelease(t *testing.T) {
+func TestOfListsFeaturesUpToRelease(t *testing.T) {
 	t.Parallel()
 	for release, want := range map[string][]string{
 		"0.2": nil, "0.4": {"databases", "ssh"}, "0.9": {"aggregators", "blocks", "databases", "emails", "ssh"},
@@ -100,7 +100,7 @@ func TestFeaturesOfARelease(t *testing.T) {
 	}
 }
 
-func TestTheTableIsWellFormed(t *testing.T) {
+func TestFeatureTableIsWellFormed(t *testing.T) {
 	t.Parallel()
 	names := feature.All().Names()
 	if err := feature.Validate(names); err != nil || !slices.Equal(names, feature.Union(names)) {
@@ -119,7 +119,7 @@ func TestTheTableIsWellFormed(t *testing.T) {
 	}
 }
 
-func TestValidateLimitsWhatANodeReports(t *testing.T) {
+func TestValidateRejectsInvalidFeatureNames(t *testing.T) {
 	t.Parallel()
 	for _, names := range [][]string{{""}, {"A"}, {"a b"}, {"a\n"}, {"\xff"}, {strings.Repeat("a", 41)},
 		slices.Repeat([]string{"a"}, 129)} {

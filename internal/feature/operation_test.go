@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 )
 
-func TestRulesWithToolsOrAccountsUseTheFeature(t *testing.T) {
+func TestToolAndAccountRulesRequireFeature(t *testing.T) {
 	t.Parallel()
 	for _, spec := range []string{`{"allow":[{},{"tools":["a"]}]}`, `{"deny":[{"tools":["a"]}]}`,
 		`{"allow":[{"accounts":["a"]}]}`, `{"deny":[{"accounts":["a"]}]}`} {
@@ -18,7 +18,7 @@ func TestRulesWithToolsOrAccountsUseTheFeature(t *testing.T) {
 	}
 }
 
-func TestCedarThatReadsToolOrAccountUsesTheFeature(t *testing.T) {
+func TestCedarReadingToolOrAccountRequiresFeature(t *testing.T) {
 	t.Parallel()
 	for condition, want := range map[string]bool{
 		`context has tool && context.tool == "search"`:         true,
@@ -43,7 +43,7 @@ func TestCedarThatReadsToolOrAccountUsesTheFeature(t *testing.T) {
 	}
 }
 
-func TestCedarThatReadsTheClassOrTheDeviceUsesItsFeature(t *testing.T) {
+func TestCedarReadingACROrDevicesRequiresFeature(t *testing.T) {
 	t.Parallel()
 	for condition, want := range map[string][]string{
 		`context.session.acr.contains("phr")`:                         {feature.StepUp},

@@ -15,7 +15,7 @@ import (
 
 // otherUser returns a user who owns none of the test's files, just as a service's user owns none of root's
 // files.
-func stranger() fileaccess.User { return fileaccess.User{UID: os.Geteuid() + 54321} }
+func otherUser() fileaccess.User { return fileaccess.User{UID: os.Geteuid() + 54321} }
 
 // create makes a world-writable directory with one entry in it. A name that ends in / creates a
 // subdirectory.
@@ -49,7 +49,7 @@ func TestCheckDataDir(t *testing.T) {
 		{"lost+found/", 0o700, false},
 	} {
 		dir, path := create(t, tc.name, tc.mode)
-		err := stranger().CheckDataDir(dir)
+		err := otherUser().CheckDataDir(dir)
 		if (err != nil) != tc.blocked || err != nil && !strings.Contains(err.Error(), path) {
 			t.Errorf("CheckDataDir with %s in mode %o: got error %v, want an error that names the file = %v",
 				tc.name, tc.mode, err, tc.blocked)
@@ -65,16 +65,16 @@ func TestCheckDataDir(t *testing.T) {
 func TestCheckReadable(t *testing.T) {
 	t.Parallel()
 	dir, key := create(t, "tls.key", 0o600)
-	blames := func(path string) {
+	wantErrorNaming := func(path string) {
 		t.Helper()
-		err := stranger().CheckReadable(key)
+		err := otherUser().CheckReadable(key)
 		if err == nil || !strings.HasSuffix(err.Error(), "mode of "+must.Get(filepath.EvalSymlinks(path))) {
 			t.Errorf("CheckReadable: got error %v, want it to name the mode of %s", err, path)
 		}
 	}
 
-	blames(key)
+	wantErrorNaming(key)
 	must.Do(t, os.Chmod(key, 0o644), os.Chmod(dir, 0o700))
-	blames(dir)
-	must.Do(t, fileaccess.User{UID: os.Geteuid()}.CheckReadable(key), stranger().CheckReadable(key+".missing"))
+	wantErrorNaming(dir)
+	must.Do(t, fileaccess.User{UID: os.Geteuid()}.CheckReadable(key), otherUser().CheckReadable(key+".missing"))
 }

@@ -12,7 +12,7 @@ import (
 
 // With an ACL or on a network share, a node may be able to use files even though their owner and mode deny
 // it.
-func TestKernelOverrulesModes(t *testing.T) {
+func TestKernelAccessCheckOverridesFileModes(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	must.Do(t, os.WriteFile(filepath.Join(dir, "node.json"), nil, 0o600))

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fileformat"
 )
 
-func TestOnlyAHigherVersionIsNewer(t *testing.T) {
+func TestCheckJSONReturnsErrNewerOnlyForHigherVersion(t *testing.T) {
 	t.Parallel()
 	for data, want := range map[string]bool{
 		`{}`: false, `{"version":1}`: false, `{"version":2}`: false, `{"version":3}`: true,

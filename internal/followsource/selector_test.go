@@ -188,7 +188,7 @@ func TestFollowerFindsTheOnlyCurrentControlNode(t *testing.T) {
 	})
 }
 
-func TestOutageWithoutLeader(t *testing.T) {
+func TestLeaderlessOutageLimitsProbesAndFollowsNewerCommit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startFollower(t, "far")
@@ -252,7 +252,7 @@ func TestLongDownloadIsNotInterrupted(t *testing.T) {
 	})
 }
 
-func TestFollowerReturnsOnceItsRegionHasALeader(t *testing.T) {
+func TestFollowerReturnsHomeOnceNearNodeCatchesUp(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startFollower(t, "far")

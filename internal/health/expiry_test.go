@@ -20,7 +20,7 @@ func wantWarning(t *testing.T, name string, got []*iapmeshv1.Warning, want strin
 	}
 }
 
-func TestWhichJoinKeysWarn(t *testing.T) {
+func TestJoinKeyWarningsReportExpiringKeysInUse(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	for name, tc := range map[string]struct {
@@ -56,7 +56,7 @@ func TestWhichJoinKeysWarn(t *testing.T) {
 	}
 }
 
-func TestOnlyTheLastOwnerWarns(t *testing.T) {
+func TestOwnerWarningsReportOnlyLastOwnerExpiring(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	late := now.Add(80 * day)

@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestEachWarningSaysWhatItMeansAndWhatToDo(t *testing.T) {
+func TestEveryWarningKindHasAdvice(t *testing.T) {
 	t.Parallel()
 	for number, name := range iapmeshv1.WarningKind_name {
 		a := health.AdviceFor(iapmeshv1.WarningKind(number))
@@ -56,7 +56,7 @@ func kinds(s *iapmeshv1.Status) (out []string) {
 	return out
 }
 
-func TestOutages(t *testing.T) {
+func TestAddOutagesWarnsAboutDownNodesAndRegions(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		nodes     string
@@ -81,7 +81,7 @@ func TestOutages(t *testing.T) {
 	}
 }
 
-func TestOnlyTheStatusOfAnOldLeaderIsCompleted(t *testing.T) {
+func TestCompleteAddsWarningsOnlyForOldLeader(t *testing.T) {
 	t.Parallel()
 	old, present := statusOf("ws"), statusOf("ws")
 	old.Engine = &iapmeshv1.EngineStatus{Name: "etcd", Problems: []string{"a member does not answer"}}
@@ -96,7 +96,7 @@ func TestOnlyTheStatusOfAnOldLeaderIsCompleted(t *testing.T) {
 	}
 }
 
-func TestUpstreamsSurviveAReport(t *testing.T) {
+func TestUpstreamsRoundTripThroughBytes(t *testing.T) {
 	t.Parallel()
 	sent := health.Upstreams{}
 	sent.Add("shop", "http://a")

@@ -30,7 +30,7 @@ func TestStepUpRoundTrip(t *testing.T) {
 	}
 }
 
-func TestParseStepUpRefuses(t *testing.T) {
+func TestParseStepUpRejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	for _, text := range []string{",", "mfa,", "MFA", "mfa=1", "acr", "acr=", "acr=a b", "acr=$(id)", "device=a;b",
 		"acr=é", "acr=" + strings.Repeat("a", identity.MaxACR+1),

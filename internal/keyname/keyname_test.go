@@ -36,7 +36,7 @@ func TestResumeUndoesSuspend(t *testing.T) {
 	}
 }
 
-func TestMissedNamesKeysThatAnOlderLeaderLeftUsable(t *testing.T) {
+func TestMissedReportsKeysLeftUsableByOlderLeader(t *testing.T) {
 	t.Parallel()
 	now := time.Unix(1_700_000_000, 0)
 	all := map[string]*keyring.Key{

@@ -36,7 +36,7 @@ func expired(t *testing.T) (cert, key string) {
 		string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: pkcs8}))
 }
 
-func TestLoadNamesTheFileAndTheCause(t *testing.T) {
+func TestLoadErrorsNameFileAndCause(t *testing.T) {
 	t.Parallel()
 	cert, key := expired(t)
 	other, _ := expired(t)
@@ -60,14 +60,14 @@ func TestLoadNamesTheFileAndTheCause(t *testing.T) {
 			}
 		}
 
-		var said string
+		var problem string
 		if pair, err := keypair.Load(certFile, keyFile); err != nil {
-			said = err.Error()
+			problem = err.Error()
 		} else {
-			said = pair.Problem(time.Now()) + pair.Problem(pair.Leaf.NotAfter)
+			problem = pair.Problem(time.Now()) + pair.Problem(pair.Leaf.NotAfter)
 		}
-		if !strings.Contains(said, c.says) {
-			t.Errorf("reported problem = %q, want it to contain %q", said, c.says)
+		if !strings.Contains(problem, c.says) {
+			t.Errorf("reported problem = %q, want it to contain %q", problem, c.says)
 		}
 	}
 }

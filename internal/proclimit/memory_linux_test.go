@@ -21,7 +21,7 @@ func procFiles(cgroup, mounts string) fstest.MapFS {
 	}
 }
 
-func TestLowestLinuxLimit(t *testing.T) {
+func TestLinuxMemoryUsesLowestLimit(t *testing.T) {
 	t.Parallel()
 	const v1, v2, physical = "4:cpu,memory:/pods/a\n0::/\n", "0::/pods/a\n", 100 << 10
 	for name, c := range map[string]struct {

@@ -20,7 +20,7 @@ func TestUsableMemory(t *testing.T) {
 	}
 }
 
-func TestMaxMemoryDisregardsALowGOMEMLIMIT(t *testing.T) {
+func TestMaxUsableIgnoresLowGOMEMLIMIT(t *testing.T) {
 	t.Parallel()
 	for runtimeLimit, want := range map[int64]int64{1e8: 5e8, 7e8: 7e8, 1e9: 8e8} {
 		if got := maxUsable(runtimeLimit, 1e9); got != want {

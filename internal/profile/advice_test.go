@@ -17,7 +17,7 @@ func TestMissingProfileSuggestsSudo(t *testing.T) {
 	}
 }
 
-func TestBlockedAccountIsNotToldToSignIn(t *testing.T) {
+func TestBlockedAccountErrorOmitsLoginHint(t *testing.T) {
 	t.Parallel()
 	s := Session{Login: "iapmesh admin login console.example.com"}
 

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
-func TestControlNodesAreLearnedOnlyFromAControlNodeThatIsUpToDate(t *testing.T) {
+func TestAddressesAreLearnedOnlyFromCurrentControlNodes(t *testing.T) {
 	t.Parallel()
 	m, named := newMesh(t), []string{"127.0.0.1:1", "127.0.0.1:2"}
 
@@ -45,7 +45,7 @@ func TestControlNodesAreLearnedOnlyFromAControlNodeThatIsUpToDate(t *testing.T) 
 	}
 }
 
-func TestAnAddressThatAnswersIsNotForgotten(t *testing.T) {
+func TestLearnedAddressesKeepRespondingNode(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	n := m.serve(leads)
@@ -63,7 +63,7 @@ func TestAnAddressThatAnswersIsNotForgotten(t *testing.T) {
 	}
 }
 
-func TestKeepControlNodes(t *testing.T) {
+func TestKeepControlNodesReplacesOnlyLearnedAddresses(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "admin.json")
 	own := newMesh(t).profile(time.Now(), "balancer:1", "a:1")

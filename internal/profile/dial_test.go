@@ -139,16 +139,16 @@ func (m *mesh) serveAs(control bool, answer func(asked int32) (leader string, er
 	return n
 }
 
-func (n *node) reply(point func(metadata.MD)) error {
+func (n *node) reply(setTrailer func(metadata.MD)) error {
 	leader, err := n.answer(n.asked.Add(1))
 	if leader != "" {
-		point(metadata.Pairs(peer.LeaderTrailer, "n-whoever "+leader))
+		setTrailer(metadata.Pairs(peer.LeaderTrailer, "n-whoever "+leader))
 	}
 	if n.revoked != "" {
-		point(metadata.Pairs(peer.RevokedTrailer, n.revoked))
+		setTrailer(metadata.Pairs(peer.RevokedTrailer, n.revoked))
 	}
 	if n.named != nil {
-		point(metadata.MD{peer.ControlNodesTrailer: n.named})
+		setTrailer(metadata.MD{peer.ControlNodesTrailer: n.named})
 	}
 	return fault.ToStatus(err)
 }
@@ -192,7 +192,7 @@ func follows(leader func() string) func(int32) (string, error) {
 }
 
 // closedAddress is an address where nothing listens, and whose port is never assigned at random.
-const closed = "127.0.0.1:1"
+const closedAddress = "127.0.0.1:1"
 
 // dial returns a client with a long timeout, so that it retries a handshake that takes more than 3 s on a
 // busy machine.
@@ -235,12 +235,12 @@ func status(ctx context.Context, c *profile.Client) (by string, err error) {
 	return by, err
 }
 
-func TestCallFollowsTheLeaderThatTheProfileDoesNotName(t *testing.T) {
+func TestCallFollowsLeaderMissingFromProfile(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	leader := m.serve(leads)
 	follower := m.serve(follows(func() string { return leader.address }))
-	c := connected(t, m.profile(time.Now(), closed, follower.address), leader, follower)
+	c := connected(t, m.profile(time.Now(), closedAddress, follower.address), leader, follower)
 
 	before := follower.asked.Load()
 	for range 3 {
@@ -266,13 +266,13 @@ func TestCallWaitsForAnElection(t *testing.T) {
 	})
 
 	c := dial(t, m.profile(time.Now(), n.address))
-	var said atomic.Value
-	c.Waiting = func(err error) { said.Store(err.Error()) }
+	var waitReason atomic.Value
+	c.Waiting = func(err error) { waitReason.Store(err.Error()) }
 
 	if by, err := status(t.Context(), c); err != nil || by != n.address {
 		t.Fatalf("answered by %q (error: %v), want the node after its election", by, err)
 	}
-	if text, _ := said.Load().(string); !strings.Contains(text, "an election is under way") {
+	if text, _ := waitReason.Load().(string); !strings.Contains(text, "an election is under way") {
 		t.Errorf("reason passed to Waiting = %q, want \"an election is under way\"", text)
 	}
 }
@@ -290,7 +290,7 @@ func TestCallReportsWhyThereIsNoLeader(t *testing.T) {
 	}
 }
 
-func TestCallEndsThoughNodesNameEachOther(t *testing.T) {
+func TestCallGivesUpWhenNodesRedirectToEachOther(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	var a, b *node
@@ -305,7 +305,7 @@ func TestCallEndsThoughNodesNameEachOther(t *testing.T) {
 	}
 }
 
-func TestARefusalIsFinal(t *testing.T) {
+func TestDeniedCallIsNotRetried(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	n := m.serve(func(int32) (string, error) { return "", fault.New(fault.Denied, "not you") })
@@ -319,7 +319,7 @@ func TestARefusalIsFinal(t *testing.T) {
 	}
 }
 
-func TestANodeOfAnotherMeshIsNotBelieved(t *testing.T) {
+func TestNodeOfAnotherMeshIsNotTrusted(t *testing.T) {
 	t.Parallel()
 	m, other := newMesh(t), newMesh(t)
 	n := other.serve(leads)
@@ -336,11 +336,11 @@ func TestANodeOfAnotherMeshIsNotBelieved(t *testing.T) {
 
 // A proxy's certificate is also signed by the mesh's CA. An attacker who holds one and intercepts an
 // administrator's connection must receive no call.
-func TestOnlyControlNodesAndWhomTheyNamedAreBelieved(t *testing.T) {
+func TestClientTrustsOnlyControlNodesAndExpectedNodeIDs(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	proxy, aggregator := m.serveAs(false, leads), m.serveAs(false, leads)
-	pointing := m.serve(follows(func() string { return proxy.address }))
+	redirecting := m.serve(follows(func() string { return proxy.address }))
 
 	c := dial(t, m.profile(time.Now(), proxy.address))
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Unauthenticated) ||
@@ -349,7 +349,7 @@ func TestOnlyControlNodesAndWhomTheyNamedAreBelieved(t *testing.T) {
 			err)
 	}
 
-	c = connected(t, m.profile(time.Now(), pointing.address), pointing)
+	c = connected(t, m.profile(time.Now(), redirecting.address), redirecting)
 	c.Patience = time.Millisecond
 	if _, err := status(t.Context(), c); err == nil {
 		t.Error("the call succeeded at a proxy that a control node named as the leader, want an error")
@@ -381,7 +381,7 @@ func TestOnlyControlNodesAndWhomTheyNamedAreBelieved(t *testing.T) {
 
 // The certificate of a revoked control node stays valid for up to a day. The client must use the latest
 // revocation list from the mesh, in later commands too.
-func TestARevokedControlNodeIsNotBelieved(t *testing.T) {
+func TestRevokedControlNodeIsNotTrusted(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	good, stolen := m.serve(leads), m.serve(leads)
@@ -445,7 +445,7 @@ func TestDenialsReachRemovedControlNode(t *testing.T) {
 	}
 }
 
-func TestARevocationCountsForOpenConnections(t *testing.T) {
+func TestRevocationAppliesToOpenConnections(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	good, stolen := m.serve(leads), m.serve(leads)
@@ -462,22 +462,22 @@ func getStatus(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.
 	return err
 }
 
-func TestTheContextEndsACall(t *testing.T) {
+func TestCanceledCallReportsLastFailure(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
-	c := dial(t, m.profile(time.Now(), closed))
+	c := dial(t, m.profile(time.Now(), closedAddress))
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	c.Patience = time.Hour
 	c.Waiting = func(error) { cancel() } // cancel after the first failure has been reported
 
-	if _, err := status(ctx, c); !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), closed) ||
+	if _, err := status(ctx, c); !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), closedAddress) ||
 		!strings.Contains(err.Error(), "refused") {
 		t.Errorf("canceled call: got error %v, want Unavailable that names the address and the refused connection", err)
 	}
 }
 
-func TestAStreamGoesOnWithTheNextLeader(t *testing.T) {
+func TestStreamContinuesWithNextLeader(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	next := m.serve(leads)
@@ -512,7 +512,7 @@ func TestAStreamGoesOnWithTheNextLeader(t *testing.T) {
 	}
 }
 
-func TestDialRefuses(t *testing.T) {
+func TestDialRejectsInvalidProfiles(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	long := time.Now().Add(-keyring.AdminLife - 24*time.Hour)

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
-func TestAProfileComesBackAndIsItsOwnersAlone(t *testing.T) {
+func TestSaveAndLoadRoundTripWithMode0600(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "deep", "er", "p.json")
 	want := profile.Profile{Mesh: "m-1", TrustDomain: "mesh.test", Name: "ana",
@@ -42,7 +42,7 @@ func TestAProfileComesBackAndIsItsOwnersAlone(t *testing.T) {
 	}
 }
 
-func TestLoadRefuses(t *testing.T) {
+func TestLoadRejectsMissingInsecureOrInvalidFiles(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	write := func(name, content string, mode os.FileMode) string {
@@ -73,7 +73,7 @@ func TestLoadRefuses(t *testing.T) {
 	}
 }
 
-func TestPathOfAName(t *testing.T) {
+func TestPathResolvesProfileNames(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", "/config")
 	t.Setenv("IAPMESH_PROFILE", "")
 	for ref, want := range map[string]string{
@@ -95,7 +95,7 @@ func TestPathOfAName(t *testing.T) {
 	}
 }
 
-func TestABrokenCredentialIsNone(t *testing.T) {
+func TestMalformedCredentialAndRootsAreInvalid(t *testing.T) {
 	t.Parallel()
 	p := profile.Profile{Name: "ana", Roots: "x", Certificate: "y", Key: "z"}
 	if _, err := p.Credential(); !fault.Is(err, fault.Invalid) {
@@ -106,7 +106,7 @@ func TestABrokenCredentialIsNone(t *testing.T) {
 	}
 }
 
-func TestProfileTellsItsFormat(t *testing.T) {
+func TestProfileIsVersionedAndRejectsNewerFormat(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "p.json")
 	put := func(content string) {

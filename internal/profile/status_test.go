@@ -65,7 +65,7 @@ func TestPartialStatusDoesNotWaitForAHungNode(t *testing.T) {
 	}
 }
 
-func TestSharedNameIsNoNodeID(t *testing.T) {
+func TestSharedControlNameIsNotAcceptedAsNodeID(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	n := m.serve(leads)

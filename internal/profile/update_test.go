@@ -35,7 +35,7 @@ func reload(t *testing.T, path string, errs ...error) (*profile.Profile, os.File
 	return p, info
 }
 
-func TestLearningDoesNotUndoARenewal(t *testing.T) {
+func TestConcurrentUpdatesKeepRenewedCertificate(t *testing.T) {
 	t.Parallel()
 	p, path := savedProfile(t)
 	for round := range 20 {
@@ -55,7 +55,7 @@ func TestLearningDoesNotUndoARenewal(t *testing.T) {
 	}
 }
 
-func TestLearningLeavesTheProfileOfAnotherMeshAlone(t *testing.T) {
+func TestUpdatesIgnoreProfileOfAnotherMesh(t *testing.T) {
 	t.Parallel()
 	p, path := savedProfile(t)
 	earlier := *p
@@ -69,7 +69,7 @@ func TestLearningLeavesTheProfileOfAnotherMeshAlone(t *testing.T) {
 	}
 }
 
-func TestAReadOnlyProfileFollowsRevocationsAndStaysReadOnly(t *testing.T) {
+func TestReadOnlyProfileUpdatesRevocationsAndKeepsMode(t *testing.T) {
 	t.Parallel()
 	p, path := savedProfile(t)
 	p.ForgetRevoked() // as after the mesh was recovered from n-1
@@ -79,7 +79,7 @@ func TestAReadOnlyProfileFollowsRevocationsAndStaysReadOnly(t *testing.T) {
 	}
 }
 
-func TestLearningAsRootKeepsTheOwnerOfTheFile(t *testing.T) {
+func TestUpdateAsRootKeepsFileOwner(t *testing.T) {
 	t.Parallel()
 	const user = 12345
 	p, path := savedProfile(t)

@@ -37,7 +37,7 @@ func TestNetwork(t *testing.T) {
 	}
 }
 
-func TestBucketsForgetNoKey(t *testing.T) {
+func TestBucketsNeverEvictKeys(t *testing.T) {
 	t.Parallel()
 	var b ratelimit.Buckets[int]
 	now := time.Unix(1, 0)

@@ -17,7 +17,7 @@ func order(self rendezvous.Node, servers ...rendezvous.Node) (ids string) {
 	return ids
 }
 
-func TestNodesSpreadOverTheNearestServers(t *testing.T) {
+func TestSortPrefersOwnRegionAndSpreadsLoad(t *testing.T) {
 	t.Parallel()
 	a, b, c := rendezvous.Node{ID: "a", Region: "eu"}, rendezvous.Node{ID: "b", Region: "eu"},
 		rendezvous.Node{ID: "c", Region: "us"}

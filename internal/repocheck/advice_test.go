@@ -18,7 +18,7 @@ var widerAdvice = regexp.MustCompile(`(anyone|authenticated)(:| =) true|set self
 
 // widerAdviceExceptions lists the files that may contain such a message, each with the reason why it grants
 // no more access than the reader already had or asked for.
-var notWider = map[string]string{
+var widerAdviceExceptions = map[string]string{
 	"audit/spool/metrics.go":                         "it describes a metric",
 	"internal/release/compat/fields.go":              "it is for a deny",
 	"cmd/iapmesh/internal/setup/oauth2proxy/rest.go": "it restores what trusted_ips allowed",
@@ -31,7 +31,7 @@ var onlyForTests = []string{"e2e", "internal/dev", "internal/testkit", "node/nod
 
 // This test scans every string in the commands, the nodes and the Terraform provider. The hints that
 // names.Suggest computes are tested in node/resource.
-func TestNoTextAdvisesAWiderRule(t *testing.T) {
+func TestNoMessageAdvisesMorePermissiveRule(t *testing.T) {
 	t.Parallel()
 	found := map[string]bool{}
 
@@ -48,7 +48,7 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 		source, err := fs.ReadFile(repo, path)
 		if advice := widerAdvice.FindString(textsIn(source)); advice != "" {
 			found[path] = true
-			if notWider[path] == "" {
+			if widerAdviceExceptions[path] == "" {
 				t.Errorf("%s: %q suggests a more permissive rule: suggest the narrowest rule, or explain it in widerAdviceExceptions",
 					path, advice)
 			}
@@ -59,7 +59,7 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for path := range notWider {
+	for path := range widerAdviceExceptions {
 		if !found[path] {
 			t.Errorf("%s no longer contains such advice: remove it from widerAdviceExceptions", path)
 		}

@@ -72,7 +72,7 @@ func TestArchitecture(t *testing.T) {
 
 // Applications import the client package, so each of its dependencies becomes a dependency of theirs. It
 // must not depend on server libraries such as Raft, etcd or Cedar.
-func TestClientDependencies(t *testing.T) {
+func TestClientImportsOnlyAllowedDependencies(t *testing.T) {
 	t.Parallel()
 	allowed := []string{module + "/...", "github.com/go-jose/go-jose/v4/...", "github.com/spiffe/go-spiffe/v2/spiffeid",
 		"github.com/prometheus/client_golang/prometheus/...", "golang.org/x/...", "google.golang.org/grpc/...",

@@ -123,7 +123,7 @@ func TestBoundariesNameExistingPackages(t *testing.T) {
 }
 
 // Each case adds a chain of imports to the real source tree.
-func TestPlantedImports(t *testing.T) {
+func TestImportRulesDetectPlantedViolations(t *testing.T) {
 	t.Parallel()
 	code, layers := must.Get(readTree(repo)), must.Get(readLayers(repo))
 

@@ -54,7 +54,7 @@ func setsHandler(field ast.Expr) bool {
 	return ok && types.ExprString(pair.Key) == "Handler" && types.ExprString(pair.Value) != "nil"
 }
 
-func TestDefaultMuxIsFound(t *testing.T) {
+func TestCheckDefaultMuxDetectsViolations(t *testing.T) {
 	t.Parallel()
 	for code, want := range map[string]string{
 		`var s = &http.Server{Handler: h}`:  "",

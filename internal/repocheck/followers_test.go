@@ -75,7 +75,7 @@ func TestFollowersReadNoHiddenFeature(t *testing.T) {
 	}
 }
 
-func TestHiddenFeatureReadersAreFound(t *testing.T) {
+func TestCheckFeatureReadersDetectsViolations(t *testing.T) {
 	t.Parallel()
 	const constants = `package feature; const Relay = "relay"; const Devices = "devices"`
 	tests := map[string]struct {

@@ -7,7 +7,7 @@ import (
 
 // readsNodeHistory matches the files that look up past events: which node wrote an audit record, which
 // nodes joined with a key, or where a user last signed in.
-var aboutThePast = regexp.MustCompile(`^(node/(audit|aggregator)\w*|node/access/\w+|node/control/(auditloss|forgotten)|` +
+var readsNodeHistory = regexp.MustCompile(`^(node/(audit|aggregator)\w*|node/access/\w+|node/control/(auditloss|forgotten)|` +
 	`node/control/provision/onlycopy|keyring/lineage)\.go$`)
 
 // checkFormer finds code in those files that reads only the current nodes, which all proxies know, and so
@@ -15,7 +15,7 @@ var aboutThePast = regexp.MustCompile(`^(node/(audit|aggregator)\w*|node/access/
 func checkFormer(t tree) []string {
 	var findings []string
 	for src := range t.all {
-		if src.test || !aboutThePast.MatchString(src.path) {
+		if src.test || !readsNodeHistory.MatchString(src.path) {
 			continue
 		}
 		ast.Inspect(src.file, func(n ast.Node) bool {

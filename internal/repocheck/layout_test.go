@@ -192,7 +192,7 @@ func importing(dirs ...string) *fstest.MapFile {
 	return &fstest.MapFile{Data: []byte(source)}
 }
 
-func TestLayoutRulesFind(t *testing.T) {
+func TestLayoutRulesDetectViolations(t *testing.T) {
 	t.Parallel()
 	const diagram = "```text\n┌─┐\n" +
 		"│ top    │ runs  │ cmd/...               │\n" +

@@ -354,7 +354,7 @@ func TestProductDoesNotMatchItsOwnMessages(t *testing.T) {
 	}
 }
 
-func TestMessageMatchingIsFound(t *testing.T) {
+func TestCheckMessageMatchingDetectsViolations(t *testing.T) {
 	t.Parallel()
 	check := func(file, body string, exceptions ...matchException) []string {
 		return checkMessageMatching(must.Get(readTree(fstest.MapFS{

@@ -62,7 +62,7 @@ func TestEverydayTargetsSkipIngressController(t *testing.T) {
 	}
 }
 
-func TestIngressControllerFollowsRules(t *testing.T) {
+func TestIngressControllerFollowsRepositoryRules(t *testing.T) {
 	t.Parallel()
 	controller := readModule(ingressModule)
 

@@ -52,7 +52,7 @@ func expectLines(t *testing.T, out []byte, patterns ...string) {
 	}
 }
 
-func TestQualifyResults(t *testing.T) {
+func TestQualifyReportsSuiteResultsAndExitStatus(t *testing.T) {
 	t.Parallel()
 	const makefile = `
 PRINT = @printf '%s (0.00s)\n'

@@ -58,7 +58,7 @@ func readTree(fsys fs.FS) (tree, error) {
 			return err
 		}
 		if entry.IsDir() {
-			return enter(fsys, name)
+			return skipNonPackageDir(fsys, name)
 		}
 
 		dir := path.Dir(name)
@@ -77,7 +77,7 @@ func readTree(fsys fs.FS) (tree, error) {
 
 // skipNonPackageDir returns SkipDir for a directory that the go tool does not treat as a package of this
 // module.
-func enter(fsys fs.FS, dir string) error {
+func skipNonPackageDir(fsys fs.FS, dir string) error {
 	base := path.Base(dir)
 	if dir == "." {
 		return nil
@@ -332,7 +332,7 @@ func uses(node ast.Node, pkg string, names ...string) []token.Pos {
 
 // Each case plants one violation. Without this test, a broken rule that finds nothing would look like a
 // clean tree.
-func TestRulesFind(t *testing.T) {
+func TestRulesDetectPlantedViolations(t *testing.T) {
 	t.Parallel()
 	const doc = "// Package p has one job.\n"
 	tests := map[string]struct {

@@ -12,7 +12,7 @@ import (
 // Anyone can sign with a provisioning key that requires a platform token. So new code that verifies a
 // signature must either reject provisioning keys, get the key from keyring.Key.Proof, or also verify the
 // token. Once it does, add it to the counts in this test.
-func TestEverySignatureCheckKnowsOfPublicKeys(t *testing.T) {
+func TestAllSignatureVerificationsAreReviewed(t *testing.T) {
 	t.Parallel()
 	want := map[string]int{
 		// Signatures by a provisioning key.

@@ -29,7 +29,7 @@ var childProcesses = []string{"TestBareReverseProxy"}
 // TestEveryTestIsRunByMakeTarget compares the tests in the source with the commands that make would run. CI
 // must run each test, and a long test only once. A test that skips itself without an environment variable
 // needs a target that both sets the variable and selects the test.
-func TestEveryTestBelongsToATarget(t *testing.T) {
+func TestEveryTestIsRunByMakeTarget(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("make"); err != nil {
 		t.Skip("make is not installed")
@@ -157,7 +157,7 @@ func parseCommands(script string) (commands []testCommand) {
 	return commands
 }
 
-func TestTargetRuleFinds(t *testing.T) {
+func TestCheckTargetsDetectsViolations(t *testing.T) {
 	t.Parallel()
 	ci := parseCommands("go test -short ./a ./b\ngo test -race \\\n ./a\ngo test -run '^TestListed$' ./a")
 	outer := parseCommands("IAPMESH_APPS=x go test -run ByOthers ./a; go test -run Unset ./a")
@@ -190,7 +190,7 @@ func TestTargetRuleFinds(t *testing.T) {
 	}
 }
 
-func TestMakeDeletesNothingOutsideCheckoutWithSpace(t *testing.T) {
+func TestMakeRefusesCheckoutPathWithSpaces(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("make"); err != nil {
 		t.Skip("make is not installed")

@@ -26,7 +26,7 @@ var (
 )
 
 func findTests(t tree) (tests []testFunc) {
-	funcs := map[string]*ast.FuncDecl{} // by directory and name, as in "node.TestJoin"
+	funcs := map[string]*ast.FuncDecl{} // by directory and name, as in "node.TestJoinEnrollsNode"
 	for src := range t.all {
 		for _, decl := range src.file.Decls {
 			fn, ok := decl.(*ast.FuncDecl)

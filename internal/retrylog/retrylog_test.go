@@ -30,7 +30,7 @@ func TestStreakWarnsOnlyWhileFailurePersists(t *testing.T) {
 	fail(601, slog.LevelInfo)
 }
 
-func TestRepeats(t *testing.T) {
+func TestRepeatsWarnsOnlyAboutPersistentSubject(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		every   int // interval between failures, in seconds

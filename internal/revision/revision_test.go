@@ -40,7 +40,7 @@ func TestOrderIsEpochThenTermThenIndex(t *testing.T) {
 	}
 }
 
-func TestWithoutATermTheIndexDecides(t *testing.T) {
+func TestCompareUsesIndexIfTermIsMissing(t *testing.T) {
 	t.Parallel()
 	known := revision.Revision{Epoch: 1, Term: 7, Index: 10}
 	for index, want := range map[uint64]int{9: 1, 10: 0, 11: -1} {
@@ -52,7 +52,7 @@ func TestWithoutATermTheIndexDecides(t *testing.T) {
 	}
 }
 
-func TestParseRefuses(t *testing.T) {
+func TestParseRejectsMalformedRevisions(t *testing.T) {
 	t.Parallel()
 	for _, s := range []string{"", "1", "1.", ".1", "1.2.3.4", "1..3", "-1.2", "1.x", "1.18446744073709551616",
 		" 1.2", "1,2"} {

@@ -53,7 +53,7 @@ func TestUnknownMethodIsGrantedNothing(t *testing.T) {
 
 // Forgetting Mutates is the unsafe mistake, so a read-only RPC whose name does not start with a read verb
 // must be listed here.
-func TestOnlyReadsLackMutates(t *testing.T) {
+func TestOnlyReadRPCsOmitMutates(t *testing.T) {
 	t.Parallel()
 	otherReads := map[string]bool{"BeforeVote": true, "AnnounceRestore": true, "Diagnose": true,
 		"ExportSignIns": true, "Follow": true, "Locate": true, "MembershipStatus": true, "Query": true,
@@ -73,7 +73,7 @@ func TestOnlyReadsLackMutates(t *testing.T) {
 }
 
 // Meshes with mixed releases and existing clients depend on the rules of released RPCs.
-func TestRowsMatchRelease06(t *testing.T) {
+func TestRPCRulesMatchRelease06(t *testing.T) {
 	t.Parallel()
 	golden, err := os.ReadFile("testdata/release-0.6.txt")
 	if err != nil {

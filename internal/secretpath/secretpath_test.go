@@ -20,7 +20,7 @@ const (
 
 var profile = "{\n  \"version\": 1,\n  \"name\": \"ana\",\n  \"key\": " + strconv.Quote(pemKey) + "\n}\n"
 
-func TestContentsAreRefused(t *testing.T) {
+func TestCheckRejectsSecretContentsGivenAsPath(t *testing.T) {
 	t.Parallel()
 	oneLine := strings.ReplaceAll(profile, "\n", "")
 
@@ -112,7 +112,7 @@ func TestExistingFileIsAccepted(t *testing.T) {
 	}
 }
 
-func TestFromSDK(t *testing.T) {
+func TestFromSDKRedactsCredentialsInEnvironment(t *testing.T) {
 	const variable = "GOOGLE_APPLICATION_CREDENTIALS"
 	original := errors.New("open " + profile + ": file name too long")
 

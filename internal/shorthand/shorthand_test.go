@@ -54,7 +54,7 @@ func TestBareNameRequiresExactlyOneProvider(t *testing.T) {
 	}
 }
 
-func TestOpenToAll(t *testing.T) {
+func TestOpenToAllRecognizesPublicIssuers(t *testing.T) {
 	t.Parallel()
 	for issuer, want := range map[string]bool{
 		"https://accounts.google.com":                          true,

@@ -21,7 +21,7 @@ import (
 )
 
 // keyProviders returns a seal.Directory with the key providers at these URLs.
-func by(urls ...string) seal.Directory { return seal.Directory{URLs: urls} }
+func keyProviders(urls ...string) seal.Directory { return seal.Directory{URLs: urls} }
 
 func sample(entries, size int) *snapshotfile.Snapshot {
 	s := &snapshotfile.Snapshot{Header: snapshotfile.Header{
@@ -41,17 +41,17 @@ func sample(entries, size int) *snapshotfile.Snapshot {
 
 // writeSnapshot writes s to a temporary file, and returns its path and the URL of the key provider that
 // decrypts it.
-func written(t testing.TB, s *snapshotfile.Snapshot) (path, provider string) {
+func writeSnapshot(t testing.TB, s *snapshotfile.Snapshot) (path, provider string) {
 	t.Helper()
 	dir := t.TempDir()
 	path, provider = filepath.Join(dir, "mesh.snapshot"), "file://"+filepath.Join(dir, "key")
-	if err := snapshotfile.Create(t.Context(), path, by(provider), s); err != nil {
+	if err := snapshotfile.Create(t.Context(), path, keyProviders(provider), s); err != nil {
 		t.Fatal(err)
 	}
 	return path, provider
 }
 
-func TestWhatIsWrittenIsRead(t *testing.T) {
+func TestCreateAndOpenRoundTrip(t *testing.T) {
 	t.Parallel()
 	for name, s := range map[string]*snapshotfile.Snapshot{
 		"nothing": sample(0, 0), "a few": sample(3, 10), "many": sample(5000, 100), "large": sample(3, 1<<20),
@@ -59,7 +59,7 @@ func TestWhatIsWrittenIsRead(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			path, provider := written(t, s)
+			path, provider := writeSnapshot(t, s)
 			info, err := os.Stat(path)
 			if err != nil || info.Mode().Perm() != 0o600 {
 				t.Errorf("snapshot file mode = %v (error: %v), want 0600", info.Mode(), err)
@@ -67,7 +67,7 @@ func TestWhatIsWrittenIsRead(t *testing.T) {
 
 			for _, providers := range [][]string{nil, {provider},
 				{"base64key://" + strings.Repeat("A", 43) + "=", provider}} {
-				got, err := snapshotfile.Open(t.Context(), path, by(providers...))
+				got, err := snapshotfile.Open(t.Context(), path, keyProviders(providers...))
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -77,16 +77,16 @@ func TestWhatIsWrittenIsRead(t *testing.T) {
 				}
 			}
 
-			if err := snapshotfile.Create(t.Context(), path, by(provider), s); !fault.Is(err, fault.Conflict) {
+			if err := snapshotfile.Create(t.Context(), path, keyProviders(provider), s); !fault.Is(err, fault.Conflict) {
 				t.Errorf("Create over an existing file: got error %v, want Conflict", err)
 			}
 		})
 	}
 }
 
-func TestAnyByteThatWasChangedIsFound(t *testing.T) {
+func TestOpenRejectsAnyModifiedOrTruncatedFile(t *testing.T) {
 	t.Parallel()
-	path, _ := written(t, sample(3, 10))
+	path, _ := writeSnapshot(t, sample(3, 10))
 	good, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
@@ -98,7 +98,7 @@ func TestAnyByteThatWasChangedIsFound(t *testing.T) {
 		if err := os.WriteFile(bad, content, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if s, err := snapshotfile.Open(t.Context(), bad, by()); err == nil {
+		if s, err := snapshotfile.Open(t.Context(), bad, keyProviders()); err == nil {
 			t.Errorf("%s: Open succeeded with the header %v, want an error", what, s.Header)
 		}
 	}
@@ -117,11 +117,11 @@ func TestAnyByteThatWasChangedIsFound(t *testing.T) {
 	refused("twice", append(bytes.Clone(good), good...))
 }
 
-func TestChunksStayInTheirPlace(t *testing.T) {
+func TestOpenRejectsReorderedOrForeignChunks(t *testing.T) {
 	t.Parallel()
-	path, provider := written(t, sample(40, 10_000))
+	path, provider := writeSnapshot(t, sample(40, 10_000))
 	other := filepath.Join(filepath.Dir(path), "other.snapshot")
-	if err := snapshotfile.Create(t.Context(), other, by(provider), sample(40, 10_000)); err != nil {
+	if err := snapshotfile.Create(t.Context(), other, keyProviders(provider), sample(40, 10_000)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -150,7 +150,7 @@ func TestChunksStayInTheirPlace(t *testing.T) {
 		if err := os.WriteFile(bad, content, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := snapshotfile.Open(t.Context(), bad, by(provider)); !fault.Is(err, fault.Invalid) {
+		if _, err := snapshotfile.Open(t.Context(), bad, keyProviders(provider)); !fault.Is(err, fault.Invalid) {
 			t.Errorf("Open with altered chunks (%s): got error %v, want Invalid", name, err)
 		}
 	}
@@ -174,9 +174,9 @@ func split(t *testing.T, path string) (head []byte, chunks [][]byte) {
 	return head, chunks
 }
 
-func TestWithoutItsKeyItStaysShut(t *testing.T) {
+func TestSnapshotIsEncryptedAndNeedsItsKey(t *testing.T) {
 	t.Parallel()
-	path, provider := written(t, sample(3, 10))
+	path, provider := writeSnapshot(t, sample(3, 10))
 	secret, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
@@ -191,18 +191,18 @@ func TestWithoutItsKeyItStaysShut(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if _, err := snapshotfile.Open(t.Context(), path, by()); !fault.Is(err, fault.Unavailable) ||
+	if _, err := snapshotfile.Open(t.Context(), path, keyProviders()); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "does not exist") {
 		t.Errorf("Open without the key file: got error %v, want Unavailable with \"does not exist\"", err)
 	}
 	if _, err := snapshotfile.Open(t.Context(), path,
-		by("base64key://"+strings.Repeat("A", 43)+"=")); !fault.Is(err, fault.Unavailable) {
+		keyProviders("base64key://"+strings.Repeat("A", 43)+"=")); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("Open with a different key: got error %v, want Unavailable", err)
 	}
-	if _, err := snapshotfile.Open(t.Context(), path, by(provider+".away")); err != nil {
+	if _, err := snapshotfile.Open(t.Context(), path, keyProviders(provider+".away")); err != nil {
 		t.Errorf("Open with the moved key file: got error %v, want success", err)
 	}
-	if _, err := snapshotfile.Open(t.Context(), key+".away", by()); !fault.Is(err, fault.Invalid) {
+	if _, err := snapshotfile.Open(t.Context(), key+".away", keyProviders()); !fault.Is(err, fault.Invalid) {
 		t.Errorf("Open of a file that is not a snapshot: got error %v, want Invalid", err)
 	}
 }
@@ -240,7 +240,7 @@ func FuzzDecode(f *testing.F) {
 // The whole file is untrusted input: whatever its envelope and chunks contain, it must open only if it was
 // written with the given key.
 func FuzzOpen(f *testing.F) {
-	path, _ := written(f, sample(2, 5))
+	path, _ := writeSnapshot(f, sample(2, 5))
 	good, err := os.ReadFile(path)
 	if err != nil {
 		f.Fatal(err)
@@ -255,13 +255,13 @@ func FuzzOpen(f *testing.F) {
 			t.Fatal(err)
 		}
 		if _, err := snapshotfile.Open(t.Context(), file,
-			by("base64key://"+strings.Repeat("A", 43)+"=")); err == nil && !bytes.Equal(content, good) {
+			keyProviders("base64key://"+strings.Repeat("A", 43)+"=")); err == nil && !bytes.Equal(content, good) {
 			t.Error("Open accepted a file that was not written with this key, want an error")
 		}
 	})
 }
 
-func TestVersionFollowsTheFormatRecord(t *testing.T) {
+func TestFileVersionDependsOnFormatRecord(t *testing.T) {
 	t.Parallel()
 	raised := sample(3, 10)
 	raised.Entries = slices.Insert(raised.Entries, 0, snapshotfile.Entry{Key: "meta/format", Value: []byte{1}})
@@ -269,13 +269,13 @@ func TestVersionFollowsTheFormatRecord(t *testing.T) {
 		"IAPMESH SNAPSHOT\x01": sample(3, 10), // the only version that release 0.2 reads
 		"IAPMESH SNAPSHOT\x02": raised,
 	} {
-		path, provider := written(t, s)
+		path, provider := writeSnapshot(t, s)
 		content, err := os.ReadFile(path)
 		if err != nil || !bytes.HasPrefix(content, []byte(want)) {
 			t.Fatalf("the file begins with %.17q, want %q: %v", content, want, err)
 		}
 
-		got, err := snapshotfile.Open(t.Context(), path, by(provider))
+		got, err := snapshotfile.Open(t.Context(), path, keyProviders(provider))
 		if err != nil || !cmp.Equal(got.Entries, s.Entries) {
 			t.Errorf("file with the prefix %q: the entries were not read back unchanged (error: %v)", want, err)
 		}
@@ -285,7 +285,7 @@ func TestVersionFollowsTheFormatRecord(t *testing.T) {
 			if err := os.WriteFile(path, content, 0o600); err != nil {
 				t.Fatal(err)
 			}
-			_, err := snapshotfile.Open(t.Context(), path, by(provider))
+			_, err := snapshotfile.Open(t.Context(), path, keyProviders(provider))
 			return err
 		}
 		if err := openAs(3 - s.Version()); !fault.Is(err, fault.Invalid) {

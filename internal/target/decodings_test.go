@@ -24,13 +24,13 @@ const allForms = "encoded_slash, double_slash, semicolon, backslash, encoded_per
 func filesConfig(tb testing.TB, allowPaths, more string) *resource.Configuration {
 	tb.Helper()
 
-	config, _, said := review(twoProviders + `--- {kind: Route, name: files, hosts: [files.example.com], ` +
+	config, _, message := review(twoProviders + `--- {kind: Route, name: files, hosts: [files.example.com], ` +
 		website + `allow_paths: [` + allowPaths + `], allow: [{anyone: true}], ` + more + `
   deny: [{paths: [/admin/, /docs/secret/, /café/]}]}
 --- {kind: Route, name: private, hosts: [files.example.com], path: /private, ` + website + `
   identity_providers: [okta], allow: [{authenticated: true}]}`)
 	if config == nil {
-		tb.Fatal(said)
+		tb.Fatal(message)
 	}
 	return config
 }
@@ -119,7 +119,7 @@ func TestDenyAppliesToEveryDecoding(t *testing.T) {
 	}
 }
 
-func TestLongPathMayHaveFewerDecodings(t *testing.T) {
+func TestDecodingLimitIsLowerForLongPaths(t *testing.T) {
 	t.Parallel()
 	config := filesConfig(t, allForms, "")
 	long, nested := "/"+strings.Repeat("a", 7000), "/%25"+strings.Repeat("25", 30)+"41"

@@ -47,7 +47,7 @@ func runTests(t *testing.T, c *resource.Configuration, text string) (problems []
 	return problems
 }
 
-func TestPolicyTestsTryEachServer(t *testing.T) {
+func TestPolicyTestsCoverEachFleetServer(t *testing.T) {
 	t.Parallel()
 	const rules = "ssh: {accounts: [deploy, root]}, " +
 		"allow: [{authenticated: true, accounts: deploy}, {groups: [okta/dba], servers: db-*}]"
@@ -79,7 +79,7 @@ func TestPolicyTestsTryEachServer(t *testing.T) {
 	}
 }
 
-func TestAnInvariantFindsAPersonalAccount(t *testing.T) {
+func TestInvariantMatchesPersonalAccounts(t *testing.T) {
 	t.Parallel()
 	c := fleetOf(t, template, "ssh: {personal_accounts: {provider: okta, claim: unix}}, "+
 		"allow: [{authenticated: true, accounts: [(own)]}]")

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
+func TestNeverInvariantsMatchLikeRulesAndReportUntestedCases(t *testing.T) {
 	t.Parallel()
 	text := twoProviders + `--- {kind: Policy, name: p, cedar: '@id("p") permit (principal, action, ` +
 		`resource == Route::"mcp") when { context has tool && context.tool like "*_all" };'}`
@@ -29,9 +29,9 @@ func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
 		text += fmt.Sprintf("\n--- {kind: Route, name: %s, identity_providers: [okta], %s}", name, fields)
 	}
 
-	config, _, said := review(text)
+	config, _, message := review(text)
 	if config == nil {
-		t.Fatal(said)
+		t.Fatal(message)
 	}
 
 	const nothing, warns = "no requests were tested: ", "passes with a warning: "

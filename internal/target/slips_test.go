@@ -26,7 +26,7 @@ const (
 
 // review compiles and reviews a configuration as a new mesh would. The outcome is "silent", "warned" or
 // "refused". The configuration is nil if it does not compile.
-func review(text string) (config *resource.Configuration, outcome, said string) {
+func review(text string) (config *resource.Configuration, outcome, message string) {
 	docs, err := resource.Parse("mesh.yaml", []byte(text))
 	if err == nil {
 		config, err = resource.Compile(docs, nil)
@@ -70,7 +70,7 @@ func forbidsSome(c *resource.Configuration) bool {
 
 // The proxies' own parser and decisions are the oracle: Review must never refuse a forbid policy that can
 // match a request, and must never silently accept one that cannot.
-func TestSlipsAgreeWithDecisions(t *testing.T) {
+func TestReviewOfForbidPoliciesAgreesWithDecisions(t *testing.T) {
 	t.Parallel()
 	terms := []string{
 		`context.http.under.contains("/a")`, `context.http.under.contains("/a/b")`, `context.http.under.contains("/A/")`,
@@ -97,14 +97,14 @@ func TestSlipsAgreeWithDecisions(t *testing.T) {
 		text += `--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource == Route::"r0") when { ` +
 			rule + ` };'}`
 
-		config, got, said := review(text)
+		config, got, message := review(text)
 		if config == nil { // both routes have the same path
 			continue
 		}
 		counts[got]++
 		if matches := forbidsSome(config); got == "refused" && matches || got == "silent" && !matches {
 			t.Errorf("Review outcome = %s, which contradicts \"forbids some request\" = %v: %s\n%s",
-				got, matches, said, strings.TrimPrefix(text, twoProviders))
+				got, matches, message, strings.TrimPrefix(text, twoProviders))
 		}
 	}
 
@@ -113,16 +113,16 @@ func TestSlipsAgreeWithDecisions(t *testing.T) {
 	}
 }
 
-func TestSlipsKnowWhichMethodsProxiesRefuse(t *testing.T) {
+func TestReviewFlagsForbidsForUnservedMethods(t *testing.T) {
 	t.Parallel()
 	for _, method := range []string{"GET", "PUT", "DELETE", "TRACE", "TRACK", "CONNECT", "M-SEARCH", "Get", "A1"} {
-		for fields, takes := range map[string]bool{"": target.ServesMethod(method), "mcp: {}": target.IsMCPMethod(method)} {
-			_, got, said := review(fmt.Sprintf("{kind: Route, name: r, hosts: [h.example.com], %s %s}\n"+
+		for fields, served := range map[string]bool{"": target.ServesMethod(method), "mcp: {}": target.IsMCPMethod(method)} {
+			_, got, message := review(fmt.Sprintf("{kind: Route, name: r, hosts: [h.example.com], %s %s}\n"+
 				`--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource) `+
 				`when { context.http.method == %q };'}`, website, fields, method))
-			if (got == "silent") != takes {
+			if (got == "silent") != served {
 				t.Errorf("Review of a forbid for method %s on a route with %q = %s (%s), want silent only if the route serves the method",
-					method, fields, got, said)
+					method, fields, got, message)
 			}
 		}
 	}

@@ -17,28 +17,28 @@ import (
 )
 
 // pipeEnd is one end of an in-memory connection.
-type end struct {
+type pipeEnd struct {
 	*io.PipeReader
 	*io.PipeWriter
 }
 
-func (e end) CloseWrite() error { return e.PipeWriter.Close() }
+func (e pipeEnd) CloseWrite() error { return e.PipeWriter.Close() }
 
-func (e end) Close() error {
+func (e pipeEnd) Close() error {
 	_ = e.PipeReader.Close() // closing a pipe cannot fail
 	return e.PipeWriter.Close()
 }
 
-func pipe() (a, b end) {
+func pipe() (a, b pipeEnd) {
 	toB, fromA := io.Pipe()
 	toA, fromB := io.Pipe()
-	return end{toA, fromA}, end{toB, fromB}
+	return pipeEnd{toA, fromA}, pipeEnd{toB, fromB}
 }
 
 // idleTimeoutConn is a connection whose Read fails if no data arrives for a minute.
-type impatient struct{ net.Conn }
+type idleTimeoutConn struct{ net.Conn }
 
-func (c impatient) Read(p []byte) (int, error) {
+func (c idleTimeoutConn) Read(p []byte) (int, error) {
 	if err := c.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 		return 0, err
 	}
@@ -48,11 +48,11 @@ func (c impatient) Read(p []byte) (int, error) {
 // pipeThroughLoadBalancer returns the two ends of a connection through a simulated load balancer, which
 // closes it if one side sends nothing for a minute. It leaves the ends' deadlines to their users, because
 // net/http needs them to hijack a connection.
-func balanced() (client, server net.Conn) {
+func pipeThroughLoadBalancer() (client, server net.Conn) {
 	client, front := net.Pipe()
 	back, server := net.Pipe()
 	relay := func(to, from net.Conn) {
-		_, _ = io.Copy(to, impatient{from}) // on error, both ends see the close
+		_, _ = io.Copy(to, idleTimeoutConn{from}) // on error, both ends see the close
 		to.Close()
 	}
 	go relay(back, front)
@@ -86,7 +86,7 @@ func webSockets(t *testing.T) (dialed, accepted *websocket.Conn) {
 	t.Cleanup(func() { _ = server.Close() })
 
 	transport := &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
-		client, server := balanced()
+		client, server := pipeThroughLoadBalancer()
 		l <- server
 		return client, nil
 	}}
@@ -98,7 +98,7 @@ func webSockets(t *testing.T) (dialed, accepted *websocket.Conn) {
 	return dialed, <-got
 }
 
-func TestLossIsNoticedWhileTheApplicationReadsNothing(t *testing.T) {
+func TestTunnelDetectsLossWhileApplicationIsNotReading(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		_, far := pipe()
@@ -121,11 +121,11 @@ func TestLossIsNoticedWhileTheApplicationReadsNothing(t *testing.T) {
 
 // noteWritingConn is a connection that writes each note that it receives into its byte stream, in angle
 // brackets.
-type noting struct{ end }
+type noteWritingConn struct{ pipeEnd }
 
-func (c noting) TakeNote(line string) { _, _ = io.WriteString(c, "<"+line+">") }
+func (c noteWritingConn) TakeNote(line string) { _, _ = io.WriteString(c, "<"+line+">") }
 
-func TestNotesArriveInOrderAndAreCut(t *testing.T) {
+func TestNotesArriveInOrderAndAreTruncated(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		user, near := pipe()
@@ -133,7 +133,7 @@ func TestNotesArriveInOrderAndAreCut(t *testing.T) {
 		ws, accepted := webSockets(t)
 		node := &tunnel.Tunnel{WebSocket: accepted, Conn: far}
 		go node.Run()
-		go (&tunnel.Tunnel{WebSocket: ws, Conn: noting{near}}).Run()
+		go (&tunnel.Tunnel{WebSocket: ws, Conn: noteWritingConn{near}}).Run()
 
 		go func() {
 			node.Note("end")
@@ -150,7 +150,7 @@ func TestNotesArriveInOrderAndAreCut(t *testing.T) {
 	})
 }
 
-func TestAnIdleConnectionStaysOpen(t *testing.T) {
+func TestIdleTunnelStaysOpen(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		user, near := pipe()
@@ -164,7 +164,7 @@ func TestAnIdleConnectionStaysOpen(t *testing.T) {
 		go run(ws, near)
 
 		time.Sleep(24 * time.Hour)
-		say := func(from, to end, text string) {
+		wantDelivered := func(from, to pipeEnd, text string) {
 			t.Helper()
 			go func() { _, _ = io.WriteString(from, text) }() // a failure shows in the received data
 			got := make([]byte, len(text))
@@ -173,14 +173,14 @@ func TestAnIdleConnectionStaysOpen(t *testing.T) {
 			}
 		}
 
-		say(user, application, "question")
+		wantDelivered(user, application, "question")
 		_ = user.CloseWrite()
 		if rest, err := io.ReadAll(application); len(rest) > 0 || err != nil {
 			t.Errorf("the application read %q (error: %v) after the user's half-close, want a clean EOF", rest, err)
 		}
 
 		time.Sleep(24 * time.Hour)
-		say(application, user, "answer")
+		wantDelivered(application, user, "answer")
 		_ = application.CloseWrite()
 		if rest, err := io.ReadAll(user); len(rest) > 0 || err != nil {
 			t.Errorf("the user read %q (error: %v) after the application's half-close, want a clean EOF", rest, err)
@@ -196,18 +196,18 @@ func TestAnIdleConnectionStaysOpen(t *testing.T) {
 
 // resettable is a tunnel.Resetter.
 type resettable struct {
-	end
+	pipeEnd
 	wasReset bool
 }
 
 func (r *resettable) Reset() { r.wasReset = true }
 
-func TestOnlyAServerResetIsPassedOn(t *testing.T) {
+func TestOnlyServerResetResetsLocalConnection(t *testing.T) {
 	t.Parallel()
 	for reason, want := range map[string]bool{tunnel.ServerReset: true, "denied": false} {
 		synctest.Test(t, func(t *testing.T) {
 			_, near := pipe()
-			local := &resettable{end: near}
+			local := &resettable{pipeEnd: near}
 			ws, accepted := webSockets(t)
 			go accepted.Close(websocket.StatusInternalError, reason)
 
@@ -226,7 +226,7 @@ type countedActivity struct{ begun, ended atomic.Int64 }
 func (a *countedActivity) Begin() { a.begun.Add(1) }
 func (a *countedActivity) End()   { a.ended.Add(1) }
 
-func TestActivityIsDataButNotKeepAlives(t *testing.T) {
+func TestActivityCountsDataButNotKeepAlives(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		user, near := pipe()
@@ -247,7 +247,7 @@ func TestActivityIsDataButNotKeepAlives(t *testing.T) {
 			synctest.Wait()
 			return activity.begun.Load() - activity.ended.Load()
 		}
-		for name, ends := range map[string][2]end{"upload": {user, application}, "download": {application, user}} {
+		for name, ends := range map[string][2]pipeEnd{"upload": {user, application}, "download": {application, user}} {
 			const size = 1 << 20
 			go ends[0].Write(make([]byte, size))
 			waiting := pending()

@@ -13,7 +13,7 @@ import (
 
 const commit = "143fa69a0c03d5cf2c9760ca54b77be1ab279a1e"
 
-func TestDescribe(t *testing.T) {
+func TestDescribeDerivesVersionFromBuildInfo(t *testing.T) {
 	t.Parallel()
 	clone := func(modified string) *debug.BuildInfo {
 		return &debug.BuildInfo{Settings: []debug.BuildSetting{{Key: "vcs", Value: "git"},
@@ -101,7 +101,7 @@ func TestConstantsFollowReleases(t *testing.T) {
 }
 
 // Helm's provider for Terraform upgrades a chart from a directory only if its version has changed.
-func TestChartFollowsReleases(t *testing.T) {
+func TestChartVersionMatchesRelease(t *testing.T) {
 	t.Parallel()
 	chart, err := os.ReadFile("../../deploy/helm/iapmesh/Chart.yaml")
 	if err != nil {

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-func TestSleepEndsWithItsContext(t *testing.T) {
+func TestSleepReturnsEarlyWhenContextEnds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
@@ -29,7 +29,7 @@ func TestSleepEndsWithItsContext(t *testing.T) {
 	})
 }
 
-func TestChangesAndTicksSeesChangeDuringTurn(t *testing.T) {
+func TestChangesAndTicksSeesChangeDuringIteration(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 90*time.Second)

@@ -36,7 +36,7 @@ func withProviders(t *testing.T, providers, resources string) *resource.Configur
 	return must.Get(resource.Compile(docs, nil))
 }
 
-func TestAddedProviderNamesOpenedIngresses(t *testing.T) {
+func TestAddingProviderWarnsAboutNewlyOpenedIngresses(t *testing.T) {
 	t.Parallel()
 	const signedIn, staff = "allow: [{authenticated: true}]", "allow: [{groups: [okta/shop]}]"
 

@@ -117,7 +117,7 @@ func nodes() []*keyring.Node {
 	}
 }
 
-func TestCheck(t *testing.T) {
+func TestCheckEnforcesZoneBounds(t *testing.T) {
 	t.Parallel()
 	const url, quota, claims = "upstreams[0].url", "editors.max_routes", "assertion.claim_headers"
 	shared, outside := to("http://10.4.9.1", "eu"), to("http://10.5.0.1", "eu")
@@ -255,7 +255,7 @@ func TestCheck(t *testing.T) {
 	}
 }
 
-func TestFindings(t *testing.T) {
+func TestFindingsReportOwnerChangesThatAffectZones(t *testing.T) {
 	t.Parallel()
 	working := mesh + web() + route("shop.admin", "sensitivity: 3", to("http://10.9.0.1", "eu"))
 	narrowed := strings.Replace(working, "10.4.0.0/16", "10.4.1.0/24", 1)
@@ -295,7 +295,7 @@ func TestFindings(t *testing.T) {
 	}
 }
 
-func TestFindingsAboutCoveredNodes(t *testing.T) {
+func TestFindingsWarnWhenZoneUpstreamsCoverNodes(t *testing.T) {
 	t.Parallel()
 	for before, want := range map[string]int{
 		"": 2,
@@ -309,7 +309,7 @@ func TestFindingsAboutCoveredNodes(t *testing.T) {
 }
 
 // Check relies on these compile errors, which also apply to owners.
-func TestInvalidDelegation(t *testing.T) {
+func TestCompileRejectsInvalidDelegation(t *testing.T) {
 	t.Parallel()
 	const hosts, inZone = "editors.hosts", "a.shop.example.com"
 	signals := "name: entra\nshared_signals: {issuer: 'https://HOST', audience: a, endpoint_url: 'https://HOST/poll', " +

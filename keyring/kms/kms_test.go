@@ -24,19 +24,19 @@ import (
 // cloudCase is a fake KMS with the configuration that a test needs to use it.
 type cloud struct {
 	*service
-	config kms.Config
-	url    string
-	other  string // URL of a key that does not exist
-	denied func() // makes the service reject the client's credentials from now on
-	secret string // a credential that must not appear in any error
+	config            kms.Config
+	url               string
+	missingKeyURL     string // URL of a key that does not exist
+	rejectCredentials func() // makes the service reject the client's credentials from now on
+	secret            string // a credential that must not appear in any error
 }
 
 // generousTimeout is the call timeout in tests that are not about timeouts. It is long because a busy
 // machine may stall.
-const patience = 5 * time.Minute
+const generousTimeout = 5 * time.Minute
 
 // startFakeClouds starts each fake KMS and sets the environment variables that its SDK reads.
-func clouds(t *testing.T) map[string]*cloud {
+func startFakeClouds(t *testing.T) map[string]*cloud {
 	t.Helper()
 	for _, name := range []string{ // clear settings inherited from the developer's environment
 		"VAULT_SERVER_URL", "VAULT_SERVER_TOKEN", "VAULT_AGENT_ADDR", "VAULT_NAMESPACE", "AWS_PROFILE",
@@ -61,14 +61,14 @@ func clouds(t *testing.T) map[string]*cloud {
 		return "awskms://" + key + "?region=" + a.region + "&context_mesh=test&endpoint=" + url.QueryEscape(a.url)
 	}
 	return map[string]*cloud{
-		"vault": {&v.service, kms.Config{Timeout: patience}, "hashivault://mesh", "hashivault://nobody",
+		"vault": {&v.service, kms.Config{Timeout: generousTimeout}, "hashivault://mesh", "hashivault://nobody",
 			func() { v.token = "another" }, v.token},
-		"aws": {&a.service, kms.Config{Timeout: patience}, awsURL("alias/mesh"), awsURL("alias/nobody"),
+		"aws": {&a.service, kms.Config{Timeout: generousTimeout}, awsURL("alias/mesh"), awsURL("alias/nobody"),
 			func() { a.secret = "another" }, a.secret},
-		"gcp": {&g.service, kms.Config{Timeout: patience, GCP: g.options}, "gcpkms://" + gcpKey,
+		"gcp": {&g.service, kms.Config{Timeout: generousTimeout, GCP: g.options}, "gcpkms://" + gcpKey,
 			"gcpkms://" + gcpKey + "x",
 			func() { g.code.Store(uint32(codes.PermissionDenied)) }, "nothing secret"},
-		"azure": {&z.service, kms.Config{Timeout: patience, Transport: z.transport}, azureURL,
+		"azure": {&z.service, kms.Config{Timeout: generousTimeout, Transport: z.transport}, azureURL,
 			strings.Replace(azureURL, "/keys/mesh/", "/keys/nobody/", 1),
 			func() { z.secret = "another" }, z.secret},
 	}
@@ -103,7 +103,7 @@ func mustOpen(t *testing.T, c kms.Config, raw string) *secrets.Keeper {
 
 func TestEachServiceWrapsAndUnwraps(t *testing.T) {
 	key := bytes.Repeat([]byte{1, 2, 3, 4}, 8)
-	for name, c := range clouds(t) {
+	for name, c := range startFakeClouds(t) {
 		t.Run(name, func(t *testing.T) {
 			wrapped, err := mustOpen(t, c.config, c.url).Encrypt(t.Context(), key)
 			if err != nil {
@@ -128,8 +128,8 @@ func TestEachServiceWrapsAndUnwraps(t *testing.T) {
 	}
 }
 
-func TestAnEncryptionContextIsPartOfTheWrap(t *testing.T) {
-	c := clouds(t)["aws"]
+func TestDecryptRequiresSameEncryptionContext(t *testing.T) {
+	c := startFakeClouds(t)["aws"]
 	wrapped, err := mustOpen(t, c.config, c.url).Encrypt(t.Context(), make([]byte, 32))
 	if err != nil {
 		t.Fatal(err)
@@ -143,20 +143,20 @@ func TestAnEncryptionContextIsPartOfTheWrap(t *testing.T) {
 
 func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 	key := []byte("0123456789abcdefSECRETDATAKEY_32")
-	for name, c := range clouds(t) {
+	for name, c := range startFakeClouds(t) {
 		t.Run(name, func(t *testing.T) {
 			wrapped, err := mustOpen(t, c.config, c.url).Encrypt(t.Context(), key)
 			if err != nil {
 				t.Fatal(err)
 			}
 
-			calls := func() []error {
+			encryptAndDecrypt := func() []error {
 				k := mustOpen(t, c.config, c.url)
 				_, errEncrypt := k.Encrypt(t.Context(), key)
 				_, errDecrypt := k.Decrypt(t.Context(), wrapped)
 				return []error{errEncrypt, errDecrypt}
 			}
-			want := func(what string, kind fault.Kind, errs ...error) {
+			wantErrorKind := func(what string, kind fault.Kind, errs ...error) {
 				t.Helper()
 				for _, err := range errs {
 					if !fault.Is(err, kind) {
@@ -178,16 +178,16 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 
 			if name != "gcp" { // GCP uses gRPC, so there is no HTTP response to replace
 				echo := string(key) + base64.StdEncoding.EncodeToString(key) + base64.RawURLEncoding.EncodeToString(key) + hex.EncodeToString(key)
-				c.broken.Store(&answer{http.StatusServiceUnavailable, `{"errors":["Vault is sealed"]}`})
-				want("it is down", fault.Unavailable, calls()...)
-				c.broken.Store(&answer{http.StatusBadGateway, c.secret + echo + strings.Repeat("<p>", 100_000)})
-				want("something before it repeats the request", fault.Unavailable, calls()[0])
-				c.broken.Store(&answer{http.StatusOK, `{"data":{},"value":7}`})
-				want("it answers something else", fault.Unavailable, calls()[1])
-				c.broken.Store(&answer{http.StatusOK, strings.Repeat(" ", 2<<20) + "{}"})
-				want("it answers without end", fault.Unavailable, calls()...)
-				c.broken.Store(&answer{http.StatusFound, "elsewhere"})
-				want("it sends on", fault.Unavailable, calls()[1])
+				c.broken.Store(&cannedResponse{http.StatusServiceUnavailable, `{"errors":["Vault is sealed"]}`})
+				wantErrorKind("it is down", fault.Unavailable, encryptAndDecrypt()...)
+				c.broken.Store(&cannedResponse{http.StatusBadGateway, c.secret + echo + strings.Repeat("<p>", 100_000)})
+				wantErrorKind("something before it repeats the request", fault.Unavailable, encryptAndDecrypt()[0])
+				c.broken.Store(&cannedResponse{http.StatusOK, `{"data":{},"value":7}`})
+				wantErrorKind("it answers something else", fault.Unavailable, encryptAndDecrypt()[1])
+				c.broken.Store(&cannedResponse{http.StatusOK, strings.Repeat(" ", 2<<20) + "{}"})
+				wantErrorKind("it answers without end", fault.Unavailable, encryptAndDecrypt()...)
+				c.broken.Store(&cannedResponse{http.StatusFound, "elsewhere"})
+				wantErrorKind("it sends on", fault.Unavailable, encryptAndDecrypt()[1])
 				c.broken.Store(nil)
 			}
 
@@ -207,23 +207,23 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 			}
 
 			_, err = mustOpen(t, short, c.url).Decrypt(t.Context(), wrapped)
-			want("it hangs", fault.Unavailable, err)
+			wantErrorKind("it hangs", fault.Unavailable, err)
 			if len(held) != 0 {
 				t.Errorf("the call with a one-hour timeout returned before the call with a 200 ms timeout, want it still waiting: %v",
 					<-held)
 			}
 
 			cancel()
-			want("the node is stopped meanwhile", fault.Unavailable, <-held)
+			wantErrorKind("the node is stopped meanwhile", fault.Unavailable, <-held)
 
 			c.hang.Store(false)
-			_, err = mustOpen(t, c.config, c.other).Encrypt(t.Context(), key)
+			_, err = mustOpen(t, c.config, c.missingKeyURL).Encrypt(t.Context(), key)
 			if !fault.Is(err, fault.NotFound) && !fault.Is(err, fault.Invalid) {
 				t.Errorf("Encrypt with a missing key: error kind = %v, want NotFound or Invalid: %v", fault.KindOf(err), err)
 			}
 
-			c.denied()
-			want("it does not know who comes", fault.Denied, calls()...)
+			c.rejectCredentials()
+			wantErrorKind("it does not know who comes", fault.Denied, encryptAndDecrypt()...)
 		})
 	}
 }
@@ -244,9 +244,9 @@ func mustOpenIn(ctx context.Context, t *testing.T, c kms.Config, raw string) *se
 }
 
 func TestUnreachableServiceIsRetryable(t *testing.T) {
-	all := clouds(t)
+	all := startFakeClouds(t)
 	t.Setenv("VAULT_ADDR", "http://127.0.0.1:1")
-	nobody := roundTripper(func(*http.Request) (*http.Response, error) {
+	refusingTransport := roundTripper(func(*http.Request) (*http.Response, error) {
 		return nil,
 			errors.New("connection refused")
 	})
@@ -254,9 +254,9 @@ func TestUnreachableServiceIsRetryable(t *testing.T) {
 	for name, raw := range map[string]string{
 		"vault": "hashivault://mesh", "aws": "awskms://alias/mesh?region=eu-west-1", "azure": azureURL,
 	} {
-		config := kms.Config{Timeout: patience}
+		config := kms.Config{Timeout: generousTimeout}
 		if name != "vault" {
-			config.Transport = nobody
+			config.Transport = refusingTransport
 		}
 		if _, err := mustOpen(t, config, raw).Decrypt(t.Context(), []byte("x")); !fault.Is(err, fault.Unavailable) {
 			t.Errorf("%s: Decrypt with an unreachable service: error kind = %v, want Unavailable: %v",
@@ -271,7 +271,7 @@ type roundTripper func(*http.Request) (*http.Response, error)
 func (f roundTripper) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
 
 func TestInvalidURLsAreRejected(t *testing.T) {
-	all := clouds(t)
+	all := startFakeClouds(t)
 	for name, tc := range map[string]struct{ url, wantText string }{
 		"aws without a region":            {"awskms://alias/mesh", "region"},
 		"aws with an unknown parameter":   {"awskms://alias/mesh?region=eu-west-1&colour=blue", "colour"},
@@ -294,7 +294,7 @@ func TestInvalidURLsAreRejected(t *testing.T) {
 	}
 }
 
-func TestCredentialsInPlaceOfTheirPathAreNotShown(t *testing.T) {
+func TestErrorOmitsCredentialGivenInsteadOfPath(t *testing.T) {
 	const pem = "-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----\n"
 	t.Setenv("VAULT_ADDR", "https://127.0.0.1:1")
 	t.Setenv("VAULT_CLIENT_CERT", pem)
@@ -307,7 +307,7 @@ func TestCredentialsInPlaceOfTheirPathAreNotShown(t *testing.T) {
 }
 
 func TestDataKeyIsSentOnlyOverTLS(t *testing.T) {
-	clouds(t)
+	startFakeClouds(t)
 	sent := false
 	spy := roundTripper(func(*http.Request) (*http.Response, error) {
 		sent = true
@@ -319,7 +319,7 @@ func TestDataKeyIsSentOnlyOverTLS(t *testing.T) {
 		"vault": "hashivault://mesh", "aws": "awskms://alias/mesh?region=eu-west-1&endpoint=" +
 			url.QueryEscape("http://kms.example.com"),
 	} {
-		_, err := mustOpen(t, kms.Config{Timeout: patience, Transport: spy}, raw).Encrypt(t.Context(),
+		_, err := mustOpen(t, kms.Config{Timeout: generousTimeout, Transport: spy}, raw).Encrypt(t.Context(),
 			make([]byte, 32))
 		if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), "https") || sent {
 			t.Errorf("%s: Encrypt over plain HTTP: request sent = %v, error %v; want nothing sent and an Invalid error that mentions https",
@@ -329,7 +329,7 @@ func TestDataKeyIsSentOnlyOverTLS(t *testing.T) {
 }
 
 func TestNoRequestsBeforeURLIsOpened(t *testing.T) {
-	all := clouds(t)
+	all := startFakeClouds(t)
 	for _, c := range all {
 		kms.Openers(c.config)
 	}

@@ -37,7 +37,7 @@ import (
 // that they produced decrypts.
 
 // cannedResponse is the response that a broken service sends instead of its normal one.
-type answer struct {
+type cannedResponse struct {
 	status int
 	body   string
 }
@@ -45,8 +45,8 @@ type answer struct {
 // service holds the state that all fake KMS servers share.
 type service struct {
 	aead   cipher.AEAD
-	broken atomic.Pointer[answer] // nil while the service works normally
-	hang   atomic.Bool            // if set, requests block until the client disconnects
+	broken atomic.Pointer[cannedResponse] // nil while the service works normally
+	hang   atomic.Bool                    // if set, requests block until the client disconnects
 	calls  atomic.Int32
 }
 
@@ -79,7 +79,7 @@ func (s *service) open(sealed, aad []byte) ([]byte, error) {
 
 // injectFault counts the request and, if the service is set to hang or is broken, handles it and returns
 // true.
-func (s *service) spoilt(w http.ResponseWriter, r *http.Request) bool {
+func (s *service) injectFault(w http.ResponseWriter, r *http.Request) bool {
 	s.calls.Add(1)
 	if s.hang.Load() {
 		_, _ = io.Copy(io.Discard, r.Body) // otherwise the server does not notice the client disconnecting
@@ -121,7 +121,7 @@ func (v *vault) fail(w http.ResponseWriter, status int, text string) {
 }
 
 func (v *vault) serve(w http.ResponseWriter, r *http.Request) {
-	if v.spoilt(w, r) {
+	if v.injectFault(w, r) {
 		return
 	}
 
@@ -197,7 +197,7 @@ func (a *aws) fail(w http.ResponseWriter, kind, text string) {
 }
 
 func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
-	if a.spoilt(w, r) {
+	if a.injectFault(w, r) {
 		return
 	}
 
@@ -207,7 +207,7 @@ func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, "ValidationException", "not JSON 1.1")
 		return
 	}
-	if problem := a.unsigned(r, body); problem != "" {
+	if problem := a.signatureProblem(r, body); problem != "" {
 		a.fail(w, "InvalidSignatureException", problem)
 		return
 	}
@@ -249,7 +249,7 @@ func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
 }
 
 // signatureProblem describes what is wrong with a request's signature, or returns "" if it is valid.
-func (a *aws) unsigned(r *http.Request, body []byte) string {
+func (a *aws) signatureProblem(r *http.Request, body []byte) string {
 	fields := map[string]string{}
 	credentials, ok := strings.CutPrefix(r.Header.Get("Authorization"), "AWS4-HMAC-SHA256 ")
 	if !ok {
@@ -345,7 +345,7 @@ func newGCP(t *testing.T) *gcp {
 	return g
 }
 
-func (g *gcp) spoiltCall(ctx context.Context, name string) error {
+func (g *gcp) injectCallFault(ctx context.Context, name string) error {
 	g.calls.Add(1)
 	if g.hang.Load() {
 		<-ctx.Done()
@@ -362,7 +362,7 @@ func (g *gcp) spoiltCall(ctx context.Context, name string) error {
 }
 
 func (g *gcp) Encrypt(ctx context.Context, r *kmspb.EncryptRequest) (*kmspb.EncryptResponse, error) {
-	if err := g.spoiltCall(ctx, r.Name); err != nil {
+	if err := g.injectCallFault(ctx, r.Name); err != nil {
 		return nil, err
 	}
 	return &kmspb.EncryptResponse{Name: r.Name + "/cryptoKeyVersions/1",
@@ -370,7 +370,7 @@ func (g *gcp) Encrypt(ctx context.Context, r *kmspb.EncryptRequest) (*kmspb.Encr
 }
 
 func (g *gcp) Decrypt(ctx context.Context, r *kmspb.DecryptRequest) (*kmspb.DecryptResponse, error) {
-	if err := g.spoiltCall(ctx, r.Name); err != nil {
+	if err := g.injectCallFault(ctx, r.Name); err != nil {
 		return nil, err
 	}
 	plaintext, err := g.open(r.Ciphertext, r.AdditionalAuthenticatedData)
@@ -475,7 +475,7 @@ func (a *azure) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, http.StatusUnauthorized, "Unauthorized", "AKV10000: Request is missing a Bearer or PoP token.")
 		return
 	}
-	if a.spoilt(w, r) {
+	if a.injectFault(w, r) {
 		return
 	}
 

@@ -53,7 +53,7 @@ func TestRenewVaultToken(t *testing.T) {
 		t.Setenv("VAULT_AGENT_ADDR", "")
 		t.Setenv("VAULT_TOKEN", tc.token)
 
-		left, lifetime, err := kms.RenewVaultToken(t.Context(), kms.Config{Timeout: patience})
+		left, lifetime, err := kms.RenewVaultToken(t.Context(), kms.Config{Timeout: generousTimeout})
 		server.Close()
 
 		if left.Seconds() != tc.left || lifetime.Seconds() != tc.lifetime || (err != nil) != tc.fails {

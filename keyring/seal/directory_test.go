@@ -26,7 +26,7 @@ func base64Key(fill byte) string {
 	return "base64key://" + base64.URLEncoding.EncodeToString(bytes.Repeat([]byte{fill}, 32))
 }
 
-func TestDirectoryReopens(t *testing.T) {
+func TestSealedDirectoryReopensWithEachKeyProvider(t *testing.T) {
 	t.Parallel()
 	for name, urls := range map[string]func(dir string) (create, open []string){
 		"key file beside the data": func(string) ([]string, []string) {
@@ -65,7 +65,7 @@ func TestDirectoryReopens(t *testing.T) {
 	}
 }
 
-func TestSealedDataOpensOnlyAsItWasSealed(t *testing.T) {
+func TestOpenRejectsWrongKeyContextOrDamage(t *testing.T) {
 	t.Parallel()
 	s, other := create(t, t.TempDir(), "file://seal.key"), create(t, t.TempDir(), "file://seal.key")
 	plaintext, context := []byte("the log"), []byte("raft/1")
@@ -97,7 +97,7 @@ func TestSealedDataOpensOnlyAsItWasSealed(t *testing.T) {
 	}
 }
 
-func TestCreateRefuses(t *testing.T) {
+func TestCreateRejectsInvalidKeyProviders(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		urls []string
@@ -142,13 +142,13 @@ func TestSealedDirectoryIsNotResealed(t *testing.T) {
 	}
 }
 
-func TestOpenRefuses(t *testing.T) {
+func TestOpenRejectsMissingOrDamagedSealFiles(t *testing.T) {
 	t.Parallel()
 	key := func(dir string) string { return filepath.Join(dir, "seal.key") }
 	json := func(dir string) string { return filepath.Join(dir, seal.FileName) }
 
 	for name, tc := range map[string]struct {
-		spoil    func(t *testing.T, dir string) error
+		damage   func(t *testing.T, dir string) error
 		want     fault.Kind
 		wantText string
 	}{
@@ -192,7 +192,7 @@ func TestOpenRefuses(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
 			create(t, dir, "file://seal.key")
-			if err := tc.spoil(t, dir); err != nil {
+			if err := tc.damage(t, dir); err != nil {
 				t.Fatal(err)
 			}
 

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-func TestEarlierKeys(t *testing.T) {
+func TestGroupKeyOpensOnlySecretsOfEarlierVersions(t *testing.T) {
 	t.Parallel()
 	check := func(err error) {
 		t.Helper()

@@ -28,7 +28,7 @@ func sealingKey(t *testing.T) seal.SealingKey {
 
 // newTestGroup returns a recipient group with the members a and b, its group key, and sealing keys for a, b
 // and the non-member c.
-func trio(t *testing.T) (aud keyring.RecipientGroup, key seal.GroupKey, keys map[string]seal.SealingKey) {
+func newTestGroup(t *testing.T) (aud keyring.RecipientGroup, key seal.GroupKey, keys map[string]seal.SealingKey) {
 	t.Helper()
 	keys = map[string]seal.SealingKey{"a": sealingKey(t), "b": sealingKey(t), "c": sealingKey(t)}
 	aud, key, err := seal.NewRecipientGroup(keyring.GroupProxies,
@@ -61,7 +61,7 @@ func mustOpenRecipientGroup(
 
 func TestOnlyGroupMembersCanDecrypt(t *testing.T) {
 	t.Parallel()
-	aud, key, keys := trio(t)
+	aud, key, keys := newTestGroup(t)
 	secret := mustSeal(t, key, "okta-client", "hunter2")
 
 	for _, member := range []string{"a", "b"} {
@@ -84,7 +84,9 @@ func TestOnlyGroupMembersCanDecrypt(t *testing.T) {
 			return seal.OpenRecipientGroup(aud,
 				"a", seal.SealingKey{})
 		},
-		"a wrap moved to another member": func() (seal.GroupKey, error) { return seal.OpenRecipientGroup(renamed(aud, "a", "b"), "b", keys["a"]) },
+		"a wrap moved to another member": func() (seal.GroupKey, error) {
+			return seal.OpenRecipientGroup(withRelabeledWrap(aud, "a", "b"), "b", keys["a"])
+		},
 		"a wrap under another version": func() (seal.GroupKey, error) {
 			b := aud
 			b.Version++
@@ -108,7 +110,7 @@ func TestOnlyGroupMembersCanDecrypt(t *testing.T) {
 }
 
 // withRelabeledWrap returns the group with only the wrap of node from, relabeled as belonging to node to.
-func renamed(a keyring.RecipientGroup, from, to string) keyring.RecipientGroup {
+func withRelabeledWrap(a keyring.RecipientGroup, from, to string) keyring.RecipientGroup {
 	for _, w := range a.Wraps {
 		if w.Node == from {
 			w.Node = to
@@ -119,9 +121,9 @@ func renamed(a keyring.RecipientGroup, from, to string) keyring.RecipientGroup {
 	return a
 }
 
-func TestAMemberIsAdded(t *testing.T) {
+func TestAddMemberGrantsAccessToGroupKey(t *testing.T) {
 	t.Parallel()
-	aud, key, keys := trio(t)
+	aud, key, keys := newTestGroup(t)
 	before := aud
 
 	more, err := seal.AddMember(aud, mustOpenRecipientGroup(t, aud, "b", keys["b"]), "c", keys["c"].PublicKey())
@@ -155,7 +157,7 @@ func TestAMemberIsAdded(t *testing.T) {
 
 func TestRemovedMemberCannotDecryptAfterRotation(t *testing.T) {
 	t.Parallel()
-	aud, key, keys := trio(t)
+	aud, key, keys := newTestGroup(t)
 	old := mustSeal(t, key, "x", "v")
 
 	next, nextKey, err := seal.Rotate(aud, map[string][]byte{"a": keys["a"].PublicKey()}, now.Add(time.Hour))
@@ -195,8 +197,8 @@ func TestRemovedMemberCannotDecryptAfterRotation(t *testing.T) {
 
 func TestSecretIsBoundToNameGroupAndVersion(t *testing.T) {
 	t.Parallel()
-	_, key, _ := trio(t)
-	_, otherKey, _ := trio(t)
+	_, key, _ := newTestGroup(t)
+	_, otherKey, _ := newTestGroup(t)
 	good := mustSeal(t, key, "x", "v")
 
 	for name, change := range map[string]func(s *keyring.Secret){
@@ -222,9 +224,9 @@ func TestSecretIsBoundToNameGroupAndVersion(t *testing.T) {
 	}
 }
 
-func TestSealingRefuses(t *testing.T) {
+func TestGroupOperationsRejectInvalidInput(t *testing.T) {
 	t.Parallel()
-	aud, key, keys := trio(t)
+	aud, key, keys := newTestGroup(t)
 	other, otherKey, err := seal.NewRecipientGroup("control", map[string][]byte{"a": keys["a"].PublicKey()}, now)
 	if err != nil {
 		t.Fatal(err)
@@ -282,7 +284,7 @@ func TestSealingRefuses(t *testing.T) {
 	}
 }
 
-func TestAWrapOpensForItsPurposeOnly(t *testing.T) {
+func TestWrappedValueOpensOnlyForItsPurpose(t *testing.T) {
 	t.Parallel()
 	k := sealingKey(t)
 	wrapped, err := seal.WrapTo(k.PublicKey(), []byte("gossip keys"), []byte("v"))
@@ -316,7 +318,7 @@ func TestAWrapOpensForItsPurposeOnly(t *testing.T) {
 
 func TestKeysAreRedactedWhenPrinted(t *testing.T) {
 	t.Parallel()
-	_, key, keys := trio(t)
+	_, key, keys := newTestGroup(t)
 	priv, err := keys["a"].Bytes()
 	if err != nil {
 		t.Fatal(err)

@@ -9,9 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-func TestAMemberOpensTheSecretsOfASnapshot(t *testing.T) {
+func TestMemberOpensSecretsFromSnapshot(t *testing.T) {
 	t.Parallel()
-	aud, key, keys := trio(t)
+	aud, key, keys := newTestGroup(t)
 	secret := mustSeal(t, key, "okta-client", "hunter2")
 	s := keyring.NewSnapshot(revision.Revision{Epoch: 1, Index: 1}, keyring.Contents{
 		Groups:  map[string]*keyring.RecipientGroup{aud.Name: &aud},

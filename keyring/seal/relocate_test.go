@@ -47,14 +47,14 @@ func TestMovedDirectoryOpensAndRotates(t *testing.T) {
 		for range 2 {
 			old, key := d.Path, d.read(keyFile)
 			d.move()
-			d.opens()
-			d.opens(seal.KeyFileURL(filepath.Join(old, keyFile))) // node.yaml still has the old path
+			d.mustOpen()
+			d.mustOpen(seal.KeyFileURL(filepath.Join(old, keyFile))) // node.yaml still has the old path
 			if wraps := must.Get(d.Wraps(t.Context())); len(wraps) != 1 || wraps[0].Err != nil {
 				t.Errorf("Wraps after the move = %v, want one wrap without an error", wraps)
 			}
 
 			must.Get(d.Rotate(t.Context(), nil))
-			d.opens()
+			d.mustOpen()
 			if bytes.Equal(key, d.read(keyFile)) {
 				t.Errorf("key file %s is unchanged after a rotation, want a new key", keyFile)
 			}
@@ -69,12 +69,12 @@ func TestRotationLeavesCopiesOfTheDirectoryIntact(t *testing.T) {
 		first, second := original.clone(), original.clone()
 
 		must.Get(first.Rotate(t.Context(), to))
-		first.opens()
-		original.opens()
+		first.mustOpen()
+		original.mustOpen()
 
 		must.Get(original.Rotate(t.Context(), to))
-		first.opens()
-		second.opens()
+		first.mustOpen()
+		second.mustOpen()
 		if diff := cmp.Diff(original.files(), first.files()); diff != "" {
 			t.Errorf("files of the rotated copy (-want +got):\n%s", diff)
 		}
@@ -88,16 +88,16 @@ func TestExternalKeyFileIsReplacedOnlyIfItMoved(t *testing.T) {
 
 	stray := filepath.Join(d.Path, "seal.key")
 	must.Do(t, os.WriteFile(stray, must.Get(os.ReadFile(before)), 0o600))
-	if got := d.opens().KeyProvider(); got != seal.KeyFileURL(before) {
+	if got := d.mustOpen().KeyProvider(); got != seal.KeyFileURL(before) {
 		t.Errorf("the directory was opened by key provider %s, want the external key file", got)
 	}
 
 	must.Do(t, os.Remove(stray))
 	must.Do(t, os.Rename(before, after))
-	d.opens(seal.KeyFileURL(after))
+	d.mustOpen(seal.KeyFileURL(after))
 }
 
-func TestRelocateWritesOnlyAfterAMove(t *testing.T) {
+func TestRelocateWritesOnlyAfterMove(t *testing.T) {
 	t.Parallel()
 	d := newDefaultDir(t, "seal.key")
 	path := filepath.Join(d.Path, seal.FileName)
@@ -113,5 +113,5 @@ func TestRelocateWritesOnlyAfterAMove(t *testing.T) {
 	if !bytes.Contains(d.read(seal.FileName), []byte(url)) {
 		t.Errorf("seal.json does not name %s:\n%s", url, d.read(seal.FileName))
 	}
-	d.opens()
+	d.mustOpen()
 }

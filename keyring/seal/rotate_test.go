@@ -44,7 +44,7 @@ func newSealedDir(t *testing.T, urls ...string) *sealedDir {
 
 // mustOpen checks that the directory opens with the given key provider URLs and still has the original data
 // key.
-func (d *sealedDir) opens(urls ...string) *seal.Sealer {
+func (d *sealedDir) mustOpen(urls ...string) *seal.Sealer {
 	d.t.Helper()
 	again := d.Directory
 	again.URLs = urls
@@ -113,7 +113,7 @@ func TestRotationCreatesNewKeyAndKeepsDataKey(t *testing.T) {
 		t.Error(diff)
 	}
 
-	d.opens()
+	d.mustOpen()
 	if bytes.Equal(d.read("seal.key"), key) {
 		t.Error("seal.key is unchanged after the rotation, want a new key")
 	}
@@ -131,7 +131,7 @@ func TestRotationCreatesNewKeyAndKeepsDataKey(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(d.Path, seal.FileName), stored, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	d.opens() // as SECURITY.md says, the old key and the old seal.json together still reveal the data key
+	d.mustOpen() // as SECURITY.md says, the old key and the old seal.json together still reveal the data key
 }
 
 func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
@@ -140,10 +140,10 @@ func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
 	d := newSealedDir(t, "file://seal.key")
 
 	for _, step := range []struct {
-		name string
-		to   []string
-		open [][]string // each of these configurations opens the directory by itself
-		gone []string   // files that the rotation must remove
+		name         string
+		to           []string
+		openWith     [][]string // each of these configurations opens the directory by itself
+		removedFiles []string   // files that the rotation must remove
 	}{
 		{"one more", []string{"file://seal.key", base64Key(7)}, [][]string{nil, {base64Key(7)}}, nil},
 		{"another order", []string{base64Key(7), "file://seal.key"}, [][]string{nil, {base64Key(7)}}, nil},
@@ -156,13 +156,13 @@ func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
 			t.Fatalf("%s: %v", step.name, err)
 		}
 
-		for _, urls := range step.open {
-			d.opens(urls...)
+		for _, urls := range step.openWith {
+			d.mustOpen(urls...)
 		}
 		if got := d.wraps(); len(got) != len(step.to) {
 			t.Errorf("%s: wraps = %v, want %d", step.name, got, len(step.to))
 		}
-		for _, name := range step.gone {
+		for _, name := range step.removedFiles {
 			if slices.Contains(d.files(), name) {
 				t.Errorf("%s: file %s still exists, want it removed", step.name, name)
 			}
@@ -175,7 +175,7 @@ func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
 	}
 }
 
-func TestEachOfSeveralKeyProvidersOpens(t *testing.T) {
+func TestAnySingleKeyProviderOpensDirectory(t *testing.T) {
 	t.Parallel()
 	urls := []string{"file://a.key", "file://b.key", base64Key(7)}
 	for _, order := range [][]int{{0, 1, 2}, {2, 1, 0}, {1, 2, 0}} {
@@ -199,7 +199,7 @@ func TestEachOfSeveralKeyProvidersOpens(t *testing.T) {
 				configured = []string{urls[2]}
 			}
 			want := strings.SplitAfter(urls[alone], "base64key://")[0]
-			if got := d.opens(configured...).KeyProvider(); got != want {
+			if got := d.mustOpen(configured...).KeyProvider(); got != want {
 				t.Errorf("key providers in order %v: opened by %s, want %s", order, got, want)
 			}
 		}
@@ -241,12 +241,12 @@ func (brokenOpener) OpenKeeperURL(context.Context, *url.URL) (*secrets.Keeper, e
 	return nil, fault.New(fault.Unavailable, "the service hangs")
 }
 
-func TestAFailedRotationChangesNothing(t *testing.T) {
+func TestFailedRotationChangesNothing(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		to    []string
-		spoil func(d *sealedDir) error
-		want  fault.Kind
+		to      []string
+		prepare func(d *sealedDir) error
+		want    fault.Kind
 	}{
 		"a key provider that does not answer": {[]string{"file://seal.key", "file://new.key", "broken://k"}, nil,
 			fault.Unavailable},
@@ -262,8 +262,8 @@ func TestAFailedRotationChangesNothing(t *testing.T) {
 			t.Parallel()
 			d := newSealedDir(t, "file://seal.key")
 			d.Openers = map[string]secrets.KeeperURLOpener{"broken": brokenOpener{}}
-			if tc.spoil != nil {
-				if err := tc.spoil(d); err != nil {
+			if tc.prepare != nil {
+				if err := tc.prepare(d); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -283,7 +283,7 @@ func TestAFailedRotationChangesNothing(t *testing.T) {
 	}
 }
 
-func TestServiceURLContainsNoCredentials(t *testing.T) {
+func TestInvalidProviderURLErrorsOmitCredentials(t *testing.T) {
 	t.Parallel()
 	d := seal.Directory{Path: t.TempDir(), Openers: map[string]secrets.KeeperURLOpener{"broken": brokenOpener{}}}
 
@@ -305,7 +305,7 @@ func TestServiceURLContainsNoCredentials(t *testing.T) {
 	}
 }
 
-func TestADirectoryThatDoesNotOpenIsNotRotated(t *testing.T) {
+func TestRotateFailsIfDirectoryCannotBeOpened(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://seal.key")
 	stored := d.read(seal.FileName)
@@ -337,12 +337,12 @@ func TestRotationsAreSerialized(t *testing.T) {
 	if _, err := inside.Rotate(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
-	d.opens()
+	d.mustOpen()
 }
 
 // A node may start during a rotation, so seal.json and the key files can both change between the reads of
 // Open.
-func TestADirectoryOpensWhileItIsRotated(t *testing.T) {
+func TestDirectoryOpensDuringConcurrentRotation(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://a.key", "file://b.key")
 
@@ -365,13 +365,13 @@ func TestADirectoryOpensWhileItIsRotated(t *testing.T) {
 			}
 			return
 		default:
-			d.opens()
+			d.mustOpen()
 		}
 	}
 }
 
 // killedRotation tells a child test process which directory to rotate and at which step to kill itself.
-type killed struct {
+type killedRotation struct {
 	Path string   `json:"path"`
 	URLs []string `json:"urls"`
 	To   []string `json:"to"`
@@ -386,7 +386,7 @@ func TestKilledRotationChild(t *testing.T) {
 		t.Skip("this helper runs only as a child process of TestRotationSurvivesKillAtEveryStep")
 	}
 
-	var k killed
+	var k killedRotation
 	if err := json.Unmarshal([]byte(text), &k); err != nil {
 		t.Fatal(err)
 	}
@@ -404,7 +404,7 @@ func TestKilledRotationChild(t *testing.T) {
 	t.Fatalf("it was not killed: %v", err)
 }
 
-func TestARotationSurvivesBeingKilledAnywhere(t *testing.T) {
+func TestRotationSurvivesKillAtEveryStep(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ from, to, files []string }{
 		"a key file": {[]string{"file://seal.key"}, []string{"file://seal.key"},
@@ -431,14 +431,14 @@ func TestARotationSurvivesBeingKilledAnywhere(t *testing.T) {
 
 			for i, step := range steps {
 				d := newSealedDir(t, tc.from...)
-				d.rotateAndBeKilled(killed{d.Path, tc.from, tc.to, i})
+				d.rotateAndBeKilled(killedRotation{d.Path, tc.from, tc.to, i})
 				both := slices.Concat(tc.from, tc.to)
-				d.opens(both...)
+				d.mustOpen(both...)
 
 				// Kill a second rotation at the same step, while the files left by the first are still there.
 				d.URLs = both
-				d.rotateAndBeKilledOrNot(killed{d.Path, both, tc.to, i})
-				d.opens(both...)
+				d.tryRotateAndBeKilled(killedRotation{d.Path, both, tc.to, i})
+				d.mustOpen(both...)
 
 				// If the process was killed after it dropped the wrap for a.key, nothing references that file any more,
 				// so no later rotation can tell that it may be deleted.
@@ -450,7 +450,7 @@ func TestARotationSurvivesBeingKilledAnywhere(t *testing.T) {
 				if _, err := d.Rotate(t.Context(), tc.to); err != nil {
 					t.Fatalf("after a kill at step %q, the next rotation failed: %v", step, err)
 				}
-				d.opens(tc.to...)
+				d.mustOpen(tc.to...)
 				if got := d.wraps(); len(got) != len(tc.to) {
 					t.Errorf("after a kill at step %q, wraps = %v, want %d", step, got, len(tc.to))
 				}
@@ -463,16 +463,16 @@ func TestARotationSurvivesBeingKilledAnywhere(t *testing.T) {
 	}
 }
 
-func (d *sealedDir) rotateAndBeKilled(k killed) {
+func (d *sealedDir) rotateAndBeKilled(k killedRotation) {
 	d.t.Helper()
-	if !d.rotateAndBeKilledOrNot(k) {
+	if !d.tryRotateAndBeKilled(k) {
 		d.t.Fatalf("the rotation was not killed at step %d", k.At)
 	}
 }
 
 // tryRotateAndBeKilled rotates in a child process and reports whether the child reached the given step and
 // was killed. A second rotation may have fewer steps.
-func (d *sealedDir) rotateAndBeKilledOrNot(k killed) bool {
+func (d *sealedDir) tryRotateAndBeKilled(k killedRotation) bool {
 	d.t.Helper()
 	text, err := json.Marshal(k)
 	if err != nil {
@@ -520,7 +520,7 @@ func FuzzFile(f *testing.F) {
 	})
 }
 
-func TestKeyInPlaceOfItsPathIsNotShown(t *testing.T) {
+func TestErrorOmitsKeyGivenInsteadOfPath(t *testing.T) {
 	t.Parallel()
 	const key = "Xk3fT9aQ2bLm7ZpR4vN8cY1wHs6dEu0JgB5oKi-qAtw="
 

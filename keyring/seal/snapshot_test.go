@@ -10,7 +10,7 @@ import (
 
 // A recipient group in a snapshot opens only with the snapshot's own key, and only under the group's own
 // name and version.
-func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
+func TestRecipientGroupOpensFromSnapshot(t *testing.T) {
 	t.Parallel()
 	member, opening, stranger := newSealingKey(t), newSealingKey(t), newSealingKey(t)
 	a, key, err := seal.NewRecipientGroup("control", map[string][]byte{"n-1": member.PublicKey()},
@@ -36,10 +36,10 @@ func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
 	}
 
 	for name, err := range map[string]error{
-		"another key":     second(seal.OpenFromSnapshot(stranger, "control", a.Version, wrapped)),
-		"another name":    second(seal.OpenFromSnapshot(opening, "proxies", a.Version, wrapped)),
-		"another version": second(seal.OpenFromSnapshot(opening, "control", a.Version+1, wrapped)),
-		"a member's key":  second(seal.OpenFromSnapshot(member, "control", a.Version, wrapped)),
+		"another key":     errorOf(seal.OpenFromSnapshot(stranger, "control", a.Version, wrapped)),
+		"another name":    errorOf(seal.OpenFromSnapshot(opening, "proxies", a.Version, wrapped)),
+		"another version": errorOf(seal.OpenFromSnapshot(opening, "control", a.Version+1, wrapped)),
+		"a member's key":  errorOf(seal.OpenFromSnapshot(member, "control", a.Version, wrapped)),
 	} {
 		if !fault.Is(err, fault.Denied) {
 			t.Errorf("%s: OpenFromSnapshot returned error %v, want Denied", name, err)
@@ -54,7 +54,7 @@ func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
 	}
 }
 
-func second[A any](_ A, err error) error { return err }
+func errorOf[A any](_ A, err error) error { return err }
 
 func newSealingKey(t *testing.T) seal.SealingKey {
 	t.Helper()

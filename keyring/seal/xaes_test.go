@@ -8,7 +8,7 @@ import (
 
 // These are the test vectors of c2sp.org/XAES-256-GCM. They cover both branches of the subkey derivation
 // (MSB of L clear and set).
-func TestXAESFollowsItsSpecification(t *testing.T) {
+func TestXAESMatchesSpecificationVectors(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		key  byte

@@ -78,24 +78,24 @@ allow: [{groups: [okta/eng]}]
 `
 
 // fakeMesh provides the view and the sign-ins that an access.Server reads.
-type mesh struct {
-	view *state.View
-	who  []*iapmeshv1.SignIn
+type fakeMesh struct {
+	view        *state.View
+	lastSignIns []*iapmeshv1.SignIn
 }
 
-func (m *mesh) Load() *state.View { return m.view }
+func (m *fakeMesh) Load() *state.View { return m.view }
 
-func (m *mesh) LastSignIns(context.Context) ([]*iapmeshv1.SignIn, error) {
-	return slices.Clone(m.who), nil
+func (m *fakeMesh) LastSignIns(context.Context) ([]*iapmeshv1.SignIn, error) {
+	return slices.Clone(m.lastSignIns), nil
 }
 
-func (m *mesh) signIn(email string, who identity.Identity) {
+func (m *fakeMesh) signIn(email string, who identity.Identity) {
 	who.Email, who.AMR, who.AuthTime = email, []string{"pwd"}, now.Add(-time.Hour)
-	m.who = append(m.who, &iapmeshv1.SignIn{Identity: signins.IdentityProto(who), SignedInAt: state.Stamp(who.AuthTime),
+	m.lastSignIns = append(m.lastSignIns, &iapmeshv1.SignIn{Identity: signins.IdentityProto(who), SignedInAt: state.Stamp(who.AuthTime),
 		CheckedAt: state.Stamp(who.AuthTime), SourceAddress: "203.0.113.24"})
 }
 
-func newMesh(t testing.TB, yaml string, blocked ...string) *mesh {
+func newMesh(t testing.TB, yaml string, blocked ...string) *fakeMesh {
 	t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
 	if err != nil {
@@ -110,11 +110,11 @@ func newMesh(t testing.TB, yaml string, blocked ...string) *mesh {
 	for _, subject := range blocked {
 		revoked[subject] = &keyring.Revocation{Kind: keyring.RevokeSubject, Value: subject, Block: true}
 	}
-	return &mesh{view: &state.View{Revision: at, Config: config, Keyring: keyring.NewSnapshot(at, keyring.Contents{
+	return &fakeMesh{view: &state.View{Revision: at, Config: config, Keyring: keyring.NewSnapshot(at, keyring.Contents{
 		Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSubject: revoked}})}}
 }
 
-func (m *mesh) ask(t testing.TB, req *iapmeshv1.ListAccessRequest) *iapmeshv1.ListAccessResponse {
+func (m *fakeMesh) listAccess(t testing.TB, req *iapmeshv1.ListAccessRequest) *iapmeshv1.ListAccessResponse {
 	t.Helper()
 	resp, err := m.server().ListAccess(t.Context(), req)
 	if err != nil {
@@ -123,13 +123,13 @@ func (m *mesh) ask(t testing.TB, req *iapmeshv1.ListAccessRequest) *iapmeshv1.Li
 	return resp
 }
 
-func (m *mesh) server() *access.Server {
+func (m *fakeMesh) server() *access.Server {
 	return access.New(access.Config{Views: m, Users: m, Region: "eu-west", Now: func() time.Time { return now }})
 }
 
 // formatAccess renders each row of a response as "ROUTE: ANSWER POLICY WHEN …", followed by "!" if a
 // request would be refused right now.
-func text(resp *iapmeshv1.ListAccessResponse) (out []string) {
+func formatAccess(resp *iapmeshv1.ListAccessResponse) (out []string) {
 	for _, a := range resp.Access {
 		line := a.Route + ": " + strings.ToLower(strings.TrimPrefix(a.Answer.String(), "ACCESS_ANSWER_"))
 		for _, term := range a.Terms {
@@ -143,7 +143,7 @@ func text(resp *iapmeshv1.ListAccessResponse) (out []string) {
 	return out
 }
 
-func TestWhatAUserMayOpen(t *testing.T) {
+func TestListAccessForUser(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, routes, "okta/mallory")
 	m.signIn("ana@example.com", identity.Identity{Subject: "okta/ana", Groups: []string{"okta/auditors", "okta/eng"}})
@@ -170,21 +170,21 @@ func TestWhatAUserMayOpen(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			if d := cmp.Diff(tc.want, text(m.ask(t, tc.req))); d != "" {
+			if d := cmp.Diff(tc.want, formatAccess(m.listAccess(t, tc.req))); d != "" {
 				t.Error(d)
 			}
 		})
 	}
 }
 
-func TestWhoMayOpenARoute(t *testing.T) {
+func TestListAccessForRoute(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, routes)
 	m.signIn("tom@example.com", identity.Identity{Subject: "okta/tom", Groups: []string{"okta/finance"}})
 	m.signIn("eve@example.com", identity.Identity{Subject: "okta/eve", Groups: []string{"okta/eng"}})
 	m.signIn("bob@example.com", identity.Identity{Subject: "okta/bob", Groups: []string{"okta/finance"}})
 
-	resp := m.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 1})
+	resp := m.listAccess(t, &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 1})
 	if resp.Allowed != 2 || resp.Counted != 3 || len(resp.Users) != 1 || resp.Users[0].Email != "bob@example.com" ||
 		len(resp.Terms) != 3 || !resp.Terms[0].Deny || !resp.Since.AsTime().Equal(now.AddDate(0, 0, -30)) {
 		t.Errorf("ListAccess = %v, want 2 of 3 users allowed, only bob listed, 3 terms with the deny first, and Since 30 days ago",
@@ -192,13 +192,13 @@ func TestWhoMayOpenARoute(t *testing.T) {
 	}
 }
 
-func TestAccessIsNotGuessed(t *testing.T) {
+func TestListAccessRejectsInvalidQueries(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, routes)
 	for name, tc := range map[string]struct {
-		req  *iapmeshv1.ListAccessRequest
-		kind fault.Kind
-		says string
+		req      *iapmeshv1.ListAccessRequest
+		kind     fault.Kind
+		wantText string
 	}{
 		"somebody who never signed in": {&iapmeshv1.ListAccessRequest{User: "new@example.com"}, fault.NotFound, "within 30 days"},
 		"no such route":                {&iapmeshv1.ListAccessRequest{Route: "biling"}, fault.NotFound, `did you mean "billing"`},
@@ -208,8 +208,8 @@ func TestAccessIsNotGuessed(t *testing.T) {
 		"too many": {&iapmeshv1.ListAccessRequest{Route: "billing", Limit: 10_001}, fault.Invalid, "the maximum is 10000"},
 	} {
 		_, err := m.server().ListAccess(t.Context(), tc.req)
-		if !fault.Is(err, tc.kind) || !strings.Contains(err.Error(), tc.says) {
-			t.Errorf("%s: ListAccess returned error %v, want kind %v containing %q", name, err, tc.kind, tc.says)
+		if !fault.Is(err, tc.kind) || !strings.Contains(err.Error(), tc.wantText) {
+			t.Errorf("%s: ListAccess returned error %v, want kind %v containing %q", name, err, tc.kind, tc.wantText)
 		}
 	}
 }
@@ -227,7 +227,7 @@ func largeMesh() string {
 }
 
 // signInMany signs in 10,000 users in 300 groups.
-func (m *mesh) signInMany() {
+func (m *fakeMesh) signInMany() {
 	for i := range 10_000 {
 		m.signIn(fmt.Sprintf("u%d@example.com", i), identity.Identity{Subject: fmt.Sprint("okta/u", i),
 			Groups: []string{fmt.Sprint("okta/g", i%300), fmt.Sprint("okta/g", i*7%300), fmt.Sprint("okta/h", i%50)}})
@@ -240,7 +240,7 @@ func BenchmarkListAccess(b *testing.B) {
 	for name, req := range map[string]*iapmeshv1.ListAccessRequest{"user": {User: "okta/u7"}, "route": {Route: "r7", Limit: 10_000}} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
-				m.ask(b, req)
+				m.listAccess(b, req)
 			}
 		})
 	}

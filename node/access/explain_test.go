@@ -27,7 +27,7 @@ name: backup
 
 // groupsRecord returns the leader's audit record of ana's groups, dated now minus ago. She signed in six
 // hours before now.
-func groups(ago time.Duration, names ...string) audit.Record {
+func groupsRecord(ago time.Duration, names ...string) audit.Record {
 	return audit.Record{Kind: audit.KindGroups, Time: now.Add(-ago), Node: "c1",
 		Detail: map[string]string{"amr": "pwd mfa", "auth_time": now.Add(-ago).Format(time.RFC3339)},
 		Actor: audit.Actor{Subject: "okta/ana", Email: "ana@example.com", SessionID: "TEJRMFQ4AB", MintingNode: "n1",
@@ -45,27 +45,27 @@ func atVault(r *audit.Record) {
 func TestExplain(t *testing.T) {
 	t.Parallel()
 	record := newLeader(t, moreRoutes).allowed
-	finance, eng := groups(6*time.Hour, "okta/finance"), groups(6*time.Hour, "okta/eng")
-	invented := groups(2*time.Hour, "okta/eng")
+	finance, eng := groupsRecord(6*time.Hour, "okta/finance"), groupsRecord(6*time.Hour, "okta/eng")
+	invented := groupsRecord(2*time.Hour, "okta/eng")
 	invented.Actor.MintingNode = "n2"
-	byObjectID := groups(6*time.Hour, "okta/finance")
+	byObjectID := groupsRecord(6*time.Hour, "okta/finance")
 	byObjectID.Detail["groups_among"] = ".o."
 
 	type records = []audit.Record
 	for name, tc := range map[string]struct {
-		records records
-		again   access.Result
-		says    string
+		records    records
+		wantReplay access.Result
+		wantText   string
 	}{
 		"allowed": {records{finance, record()}, access.Same, "ana@example.com was allowed to access billing: in the group finance"},
 		"a check of a login": {records{record(func(r *audit.Record) {
 			r.Actor, r.Detail = audit.Actor{}, map[string]string{audit.DetailLoginCheck: "doctor", "by": "admin/bob"}
 		})}, access.NoPolicy, "admin/bob checked the mesh's login for billing"},
-		"groups that changed later": {records{finance, groups(time.Minute, "okta/eng"), record()}, access.Same,
+		"groups that changed later": {records{finance, groupsRecord(time.Minute, "okta/eng"), record()}, access.Same,
 			"groups okta/finance"},
-		"groups that had just changed": {records{finance, groups(70*time.Minute, "okta/eng"), record()}, access.Same,
+		"groups that had just changed": {records{finance, groupsRecord(70*time.Minute, "okta/eng"), record()}, access.Same,
 			"groups okta/finance"},
-		"groups that had changed long before": {records{finance, groups(4*time.Hour, "okta/eng"), record()},
+		"groups that had changed long before": {records{finance, groupsRecord(4*time.Hour, "okta/eng"), record()},
 			access.Different, "the request is refused: not in the group finance. The record says that it was allowed."},
 		"groups that another proxy invented": {records{finance, invented, record(func(r *audit.Record) {
 			r.Actor.CheckedAt = now.Add(-time.Hour)
@@ -77,14 +77,14 @@ func TestExplain(t *testing.T) {
 		"a refusal has them": {records{record(refused("default deny"), func(r *audit.Record) {
 			r.Actor.Groups, r.Actor.SignedInAt = []string{"okta/eng", "…+2"}, now.Add(-2*time.Hour)
 		})}, access.Same, "groups okta/eng, and 2 others"},
-		"outside the hours": {records{groups(6*time.Hour, "okta/auditors"), record(refused("default deny"), func(r *audit.Record) {
+		"outside the hours": {records{groupsRecord(6*time.Hour, "okta/auditors"), record(refused("default deny"), func(r *audit.Record) {
 			r.Time, r.Path = now.Add(-3*time.Hour), "/"
 		})}, access.Same, `"asks":"during office (mon-fri, 09:00 to 18:00, Europe/Paris)","had":"Tuesday, 2026-11-24T06:00:00Z","met":false`},
-		"a second factor that was new": {records{groups(65 * time.Minute), record(atVault)}, access.Same,
+		"a second factor that was new": {records{groupsRecord(65 * time.Minute), record(atVault)}, access.Same,
 			"Now it would be refused: allowed only with a second factor in the last 15m0s."},
 		"one that was old": {records{eng, record(atVault, refused("default deny"))}, access.Same, "They must sign in again"},
 		"no record of it":  {records{record(atVault)}, access.Unknown, "does not say how the user signed in"},
-		"allowed by an old view": {records{groups(65 * time.Minute), record(atVault, func(r *audit.Record) { r.ViewAgeMS = 3001 })},
+		"allowed by an old view": {records{groupsRecord(65 * time.Minute), record(atVault, func(r *audit.Record) { r.ViewAgeMS = 3001 })},
 			access.Different, "the route requires a view no older than 3s"},
 		"a service": {records{record(atVault, func(r *audit.Record) {
 			r.Actor, r.Policies = audit.Actor{Subject: "service/backup"}, []string{"vault#1"}
@@ -129,20 +129,20 @@ func TestExplain(t *testing.T) {
 			}
 
 			all, _ := json.Marshal(e)
-			if e.Again.Result != tc.again || !strings.Contains(string(all), tc.says) {
-				t.Errorf("want replay result %s and the text %q, got explanation %s", tc.again, tc.says, all)
+			if e.Again.Result != tc.wantReplay || !strings.Contains(string(all), tc.wantText) {
+				t.Errorf("want replay result %s and the text %q, got explanation %s", tc.wantReplay, tc.wantText, all)
 			}
 		})
 	}
 }
 
-func TestExplainDecidesAboutEveryDecoding(t *testing.T) {
+func TestExplainReplaysEveryPathDecoding(t *testing.T) {
 	t.Parallel()
 	l := newLeader(t, routes+`--- {kind: Route, name: ci, hosts: [ci.example.com], identity_providers: [okta],
   upstreams: [{url: "http://10.0.0.9:80"}], allow_paths: [encoded_percent],
   allow: [{authenticated: true}], deny: [{paths: [/script/]}]}
 `)
-	l.log.records = []audit.Record{groups(6*time.Hour, "okta/eng"), l.allowed(refused("default deny"),
+	l.log.records = []audit.Record{groupsRecord(6*time.Hour, "okta/eng"), l.allowed(refused("default deny"),
 		func(r *audit.Record) {
 			r.Route, r.Host, r.Path = "ci", "ci.example.com", "/%73cript/"
 			r.Detail = map[string]string{"raw_path": "/%2573cript/"}
@@ -154,13 +154,13 @@ func TestExplainDecidesAboutEveryDecoding(t *testing.T) {
 	}
 }
 
-func TestTodayIsByTheLastSignIn(t *testing.T) {
+func TestExplainUsesLastSignInForCurrentDecision(t *testing.T) {
 	t.Parallel()
 	for want, blocked := range map[string][]string{"Now it would be refused: not in the group finance.": nil,
 		"Now it would be refused: an administrator has blocked this user.": {"okta/ana"}} {
 		l := newLeader(t, routes, blocked...)
 		l.signIn("ana@example.com", identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"}})
-		l.log.records = []audit.Record{groups(6*time.Hour, "okta/finance"), l.allowed()}
+		l.log.records = []audit.Record{groupsRecord(6*time.Hour, "okta/finance"), l.allowed()}
 
 		e, err := l.client().Explain(t.Context(), requestID[:8])
 		if err != nil || e.Again.Result != access.Same || e.Today != (access.Answer{Result: access.Different, Text: want}) {
@@ -170,7 +170,7 @@ func TestTodayIsByTheLastSignIn(t *testing.T) {
 	}
 }
 
-func TestTheBeginningOfAnIDMustNameOneRequest(t *testing.T) {
+func TestExplainRequiresUniqueRequestIDPrefix(t *testing.T) {
 	t.Parallel()
 	l := newLeader(t, routes)
 	l.log.records = []audit.Record{l.allowed(), l.allowed(func(r *audit.Record) { r.RequestID = requestID[:8] + "00" })}
@@ -200,7 +200,7 @@ func FuzzRecords(f *testing.F) {
 		}
 
 		r.RequestID = requestID
-		l.log.records = []audit.Record{groups(6*time.Hour, "okta/finance"), r}
+		l.log.records = []audit.Record{groupsRecord(6*time.Hour, "okta/finance"), r}
 		e, err := l.client().Explain(t.Context(), requestID)
 		if err != nil && !fault.Is(err, fault.NotFound) || err == nil && (e.Headline == "" || len(e.Headline) > 2000) {
 			t.Errorf("Explain: error %v, explanation %+v; want NotFound or a headline of 1 to 2,000 bytes", err, e)

@@ -23,25 +23,25 @@ func fleetRoutes(servers, fields string) string {
 }
 
 const (
-	threeServers = "db-1 web-1 web-2"
-	toAna        = "ssh: {accounts: [deploy]}\nallow: [{users: [okta/ana], servers: "
-	ownAccounts  = "ssh: {accounts: [deploy], personal_accounts: {provider: okta, domain: example.com}}\n"
+	threeServers      = "db-1 web-1 web-2"
+	allowAnaOnServers = "ssh: {accounts: [deploy]}\nallow: [{users: [okta/ana], servers: "
+	ownAccounts       = "ssh: {accounts: [deploy], personal_accounts: {provider: okta, domain: example.com}}\n"
 )
 
-func TestAccessKnowsServersAndPersonalAccounts(t *testing.T) {
+func TestListAccessHonorsSSHServersAndPersonalAccounts(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ servers, fields, want string }{
-		{threeServers, toAna + "[web-*]}]", "depends fleet#0 on server web-*"},
-		{"*", toAna + "[web-*, db-1]}]", "depends fleet#0 on server db-1 or web-*"},
-		{threeServers, toAna + "[web-*]}]\ndeny: [{servers: web-1}]", "depends fleet#0 on server web-* fleet!0 on server web-1"},
-		{threeServers, toAna + "[web-*]}]\ndeny: [{servers: [web-1, web-2]}]", "no"},
+		{threeServers, allowAnaOnServers + "[web-*]}]", "depends fleet#0 on server web-*"},
+		{"*", allowAnaOnServers + "[web-*, db-1]}]", "depends fleet#0 on server db-1 or web-*"},
+		{threeServers, allowAnaOnServers + "[web-*]}]\ndeny: [{servers: web-1}]", "depends fleet#0 on server web-* fleet!0 on server web-1"},
+		{threeServers, allowAnaOnServers + "[web-*]}]\ndeny: [{servers: [web-1, web-2]}]", "no"},
 		{threeServers, ownAccounts + "allow: [{users: [okta/ana], accounts: (own)}]", "depends fleet#0 with account (own)"},
 		{threeServers, strings.Replace(ownAccounts, "example.com", "example.org", 1) +
 			"allow: [{users: [okta/ana], accounts: (own)}]", "no"},
 	} {
 		m := newMesh(t, fleetRoutes(tc.servers, tc.fields))
 		m.signIn("ana@example.com", identity.Identity{Subject: "okta/ana"})
-		got := text(m.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/ana"}))[0]
+		got := formatAccess(m.listAccess(t, &iapmeshv1.ListAccessRequest{User: "okta/ana"}))[0]
 		if !strings.HasPrefix(got, "fleet: "+tc.want) || strings.HasSuffix(got, "!") != (tc.want == "no") {
 			t.Errorf("route with %s: access = %s, want %q", tc.fields, got, tc.want)
 		}
@@ -60,7 +60,7 @@ func TestAccessShowsOwnAccountOnlyToUsersWhoHaveOne(t *testing.T) {
 		{"eve@example.org", "okta/eng", "no personal account: they have no verified address at example.com"},
 	} {
 		m.signIn(tc.email, identity.Identity{Subject: "okta/" + tc.email, Groups: []string{tc.group}})
-		row := m.ask(t, &iapmeshv1.ListAccessRequest{User: tc.email}).Access[0]
+		row := m.listAccess(t, &iapmeshv1.ListAccessRequest{User: tc.email}).Access[0]
 
 		got := row.Reason
 		for _, term := range row.Terms {
@@ -72,7 +72,7 @@ func TestAccessShowsOwnAccountOnlyToUsersWhoHaveOne(t *testing.T) {
 	}
 }
 
-func TestUsersOfOneGroupCanDifferInTheirPersonalAccount(t *testing.T) {
+func TestGroupMembersGetDifferentAccessByPersonalAccount(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, fleetRoutes("*", ownAccounts+"allow: [{groups: [okta/eng], accounts: (own)}]\ndeny: [{accounts: d*}]"))
 	for _, name := range []string{"admin", "ana", "bob+x", "dan", "eve"} {
@@ -80,32 +80,32 @@ func TestUsersOfOneGroupCanDifferInTheirPersonalAccount(t *testing.T) {
 	}
 
 	var got []string
-	for _, u := range m.ask(t, &iapmeshv1.ListAccessRequest{Route: "fleet"}).Users {
+	for _, u := range m.listAccess(t, &iapmeshv1.ListAccessRequest{Route: "fleet"}).Users {
 		got = append(got, u.Subject)
 	}
 	if d := cmp.Diff([]string{"okta/ana", "okta/eve"}, got); d != "" {
 		t.Error(d)
 	}
 
-	if got := text(m.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/eng"}}))[0]; !strings.Contains(got, "depends") {
+	if got := formatAccess(m.listAccess(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/eng"}}))[0]; !strings.Contains(got, "depends") {
 		t.Errorf("access for an unspecified member of the group = %s, want \"depends\"", got)
 	}
 }
 
-func TestAChangeOfServersIsAChangeOfAccess(t *testing.T) {
+func TestPreviewReportsChangesToSSHServers(t *testing.T) {
 	t.Parallel()
-	web := fleetRoutes(threeServers, toAna+"[web-*]}]")
+	web := fleetRoutes(threeServers, allowAnaOnServers+"[web-*]}]")
 	for _, tc := range []struct{ before, after, want string }{
-		{web, fleetRoutes(threeServers+" web-3", toAna+"[web-*]}]"), "+web-3"},
-		{web, fleetRoutes(threeServers+" db-2", toAna+"[web-*]}]"), ""},
-		{web, fleetRoutes("db-1 web-1", toAna+"[web-*]}]"), "-web-2"},
-		{web, fleetRoutes(threeServers, toAna+"[web-1*]}]"), "-web-2"},
-		{web, fleetRoutes(threeServers, toAna+"[web-*, db-1]}]"), "+db-1"},
+		{web, fleetRoutes(threeServers+" web-3", allowAnaOnServers+"[web-*]}]"), "+web-3"},
+		{web, fleetRoutes(threeServers+" db-2", allowAnaOnServers+"[web-*]}]"), ""},
+		{web, fleetRoutes("db-1 web-1", allowAnaOnServers+"[web-*]}]"), "-web-2"},
+		{web, fleetRoutes(threeServers, allowAnaOnServers+"[web-1*]}]"), "-web-2"},
+		{web, fleetRoutes(threeServers, allowAnaOnServers+"[web-*, db-1]}]"), "+db-1"},
 		{web, web + "deny: [{servers: web-2}]", "-web-2"},
-		{web, fleetRoutes("*", toAna+"[web-*]}]"), "+web-any"},
-		{fleetRoutes("*", toAna+"[web-*]}]"), fleetRoutes("*", toAna+"[web-1*]}]"), "-web-any"},
+		{web, fleetRoutes("*", allowAnaOnServers+"[web-*]}]"), "+web-any"},
+		{fleetRoutes("*", allowAnaOnServers+"[web-*]}]"), fleetRoutes("*", allowAnaOnServers+"[web-1*]}]"), "-web-any"},
 	} {
-		l := company(t, tc.before)
+		l := leaderWithStaff(t, tc.before)
 		p, err := l.client().Preview(t.Context(), l.dryRun(t, tc.after), 0)
 		if err != nil {
 			t.Fatal(err)
@@ -120,10 +120,10 @@ func TestAChangeOfServersIsAChangeOfAccess(t *testing.T) {
 	}
 }
 
-func TestExplainAdvisesNoGroupForTheAccountOfAnother(t *testing.T) {
+func TestExplainSuggestsNoGroupForAnotherUsersAccount(t *testing.T) {
 	t.Parallel()
 	l := newLeader(t, fleetRoutes("*", ownAccounts+"allow: [{groups: [okta/sre]}]"))
-	l.log.records = []audit.Record{groups(6 * time.Hour), l.allowed(refused("refused: the account is not in ssh.accounts, and the user's own is ana"), func(r *audit.Record) {
+	l.log.records = []audit.Record{groupsRecord(6 * time.Hour), l.allowed(refused("refused: the account is not in ssh.accounts, and the user's own is ana"), func(r *audit.Record) {
 		r.Route, r.Method, r.Host, r.Path = "fleet", "CONNECT", "web-1.ssh.example.com:22", ""
 		r.Detail = map[string]string{"account": "bob"}
 	})}
@@ -137,14 +137,14 @@ func TestExplainAdvisesNoGroupForTheAccountOfAnother(t *testing.T) {
 	}
 }
 
-func TestExplainSaysWhyALoginAtTheServerHasFailed(t *testing.T) {
+func TestExplainReportsWhySSHLoginFailed(t *testing.T) {
 	t.Parallel()
-	l := newLeader(t, fleetRoutes("*", toAna+"[web-*]}]"))
+	l := newLeader(t, fleetRoutes("*", allowAnaOnServers+"[web-*]}]"))
 	login := l.allowed(func(r *audit.Record) {
 		r.Route, r.Method, r.Host, r.Path = "fleet", "CONNECT", "web-1.ssh.example.com:22", ""
 		r.Policies, r.Detail = []string{"fleet#0"}, map[string]string{"account": "deploy"}
 	})
-	l.log.records = []audit.Record{groups(6 * time.Hour), login,
+	l.log.records = []audit.Record{groupsRecord(6 * time.Hour), login,
 		{Kind: audit.KindOutcome, Time: login.Time, RequestID: requestID, Node: login.Node, Reason: "no certificate"}}
 
 	if e, err := l.client().Explain(t.Context(), requestID); err != nil || !strings.Contains(strings.Join(e.Notes, " "), "no certificate") {

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestHeadlineCountsPublicRoutesApart(t *testing.T) {
+func TestHeadlineSummarizesPublicRoutesSeparately(t *testing.T) {
 	t.Parallel()
 	ana := []Affected{{Name: "ana", Subject: "okta/ana"}}
 	got := new(comparison).summaries([]Effect{
@@ -20,7 +20,7 @@ func TestHeadlineCountsPublicRoutesApart(t *testing.T) {
 	}
 }
 
-func TestAnExplanationSaysWhoEndedAConnection(t *testing.T) {
+func TestExplanationNamesWhoEndedConnection(t *testing.T) {
 	t.Parallel()
 	x := &explainer{current: new(meshInfo), Explanation: new(Explanation)}
 	x.choose([]Record{
@@ -36,7 +36,7 @@ func TestAnExplanationSaysWhoEndedAConnection(t *testing.T) {
 	}
 }
 
-func TestExplanationOfIdleTimeoutIsNoFailure(t *testing.T) {
+func TestIdleTimeoutIsNotExplainedAsFailure(t *testing.T) {
 	t.Parallel()
 	const reason = "ended by the idle timeout after 15 minutes of inactivity"
 	decision := audit.ID{Node: "near", Seq: 1}

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-func TestPreviewNamesIngressesThatAProviderOpens(t *testing.T) {
+func TestPreviewNamesIngressesOpenedByNewProvider(t *testing.T) {
 	t.Parallel()
 	const before = routes + `---
 {kind: IdentityProvider, name: partners, oidc: {issuer: "https://partners.example.com", client_id: a}}
@@ -24,7 +24,7 @@ allow: [{authenticated: true}]
 `
 	after := strings.Replace(before, "[okta]}}", "[okta, partners]}}", 1)
 
-	l := company(t, before)
+	l := leaderWithStaff(t, before)
 	got := must.Get(l.client().Preview(t.Context(), l.dryRun(t, after), 0)).Headline
 	if !strings.HasPrefix(got, "This change may open 1 Ingress (") || !strings.HasSuffix(got, "to users of partners") {
 		t.Errorf("headline = %q, want it to say that 1 Ingress may be opened to users of partners", got)

@@ -25,12 +25,12 @@ import (
 
 // countingLeader is a fake leader that counts the users in its ListAccess responses.
 type countingLeader struct {
-	*leader
+	*fakeLeader
 	sent int
 }
 
 func (l *countingLeader) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
-	err := l.leader.Invoke(ctx, method, req, resp)
+	err := l.fakeLeader.Invoke(ctx, method, req, resp)
 	if list, ok := resp.(*iapmeshv1.ListAccessResponse); ok {
 		l.sent += len(list.Users)
 	}
@@ -47,13 +47,13 @@ func (l *countingLeader) remote() *access.Mesh {
 // local returns a client that reads users from a local directory, as the console does. If err is not nil,
 // loading the directory fails with it.
 func (l *countingLeader) local(err error) *access.Mesh {
-	m, users := l.client(), directory.UsersOf(l.who)
+	m, users := l.client(), directory.UsersOf(l.lastSignIns)
 	m.API = localusers.Conn{ClientConnInterface: l, View: l.view,
 		Directory: func(context.Context) (*directory.Users, error) { return users, err }}
 	return m
 }
 
-func TestPreviewDownloadsUsersOnlyIfItConcernsThem(t *testing.T) {
+func TestPreviewDownloadsUsersOnlyIfChangeAffectsThem(t *testing.T) {
 	t.Parallel()
 	const before = moreRoutes + `groups: [none]
 --- {kind: Route, name: site, hosts: [site.example.com], upstreams: [{url: "http://10.0.1.1"}], allow: [{anyone: true}]}
@@ -82,7 +82,7 @@ func TestPreviewDownloadsUsersOnlyIfItConcernsThem(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			l := &countingLeader{leader: company(t, before)}
+			l := &countingLeader{fakeLeader: leaderWithStaff(t, before)}
 			l.log.records = []audit.Record{l.allowed()}
 
 			change := l.dryRun(t, strings.Replace(before, tc.old, tc.next, 1))
@@ -91,10 +91,10 @@ func TestPreviewDownloadsUsersOnlyIfItConcernsThem(t *testing.T) {
 
 			want := 0
 			if tc.concerned {
-				want = len(l.who)
+				want = len(l.lastSignIns)
 			}
-			if l.sent != want || p.Users != len(l.who) {
-				t.Errorf("downloaded %d users, want %d; counted %d, want %d", l.sent, want, p.Users, len(l.who))
+			if l.sent != want || p.Users != len(l.lastSignIns) {
+				t.Errorf("downloaded %d users, want %d; counted %d, want %d", l.sent, want, p.Users, len(l.lastSignIns))
 			}
 			if !tc.concerned && (p.Headline != "No one was found to gain or lose access" || len(p.Notes) > 0) {
 				t.Errorf("preview = %+v, want no gain or loss of access and no notes", p)
@@ -103,11 +103,11 @@ func TestPreviewDownloadsUsersOnlyIfItConcernsThem(t *testing.T) {
 	}
 }
 
-func TestPreviewOfAServiceReplaysOnlyItsRequests(t *testing.T) {
+func TestPreviewOfServiceChangeReplaysOnlyItsRequests(t *testing.T) {
 	t.Parallel()
 	before := strings.Replace(routes, "[okta/finance]", "[okta/finance, service/jobs]", 1) +
 		"--- {kind: Service, name: backup, groups: [jobs]}\n--- {kind: Service, name: cron, groups: [jobs]}\n"
-	l := &countingLeader{leader: company(t, before)}
+	l := &countingLeader{fakeLeader: leaderWithStaff(t, before)}
 	l.log.records = []audit.Record{l.allowed(),
 		l.allowed(func(r *audit.Record) { r.Actor = audit.Actor{Subject: "service/backup"} })}
 
@@ -143,26 +143,26 @@ func variedCompany(t *testing.T, yaml string) *countingLeader {
 	for _, subject := range []string{"okta/u0", "okta/u1", "okta/u24", "okta/gone", "U0@example.com"} {
 		l.log.records = append(l.log.records, l.allowed(func(r *audit.Record) { r.Actor.Subject = subject }))
 	}
-	return &countingLeader{leader: l}
+	return &countingLeader{fakeLeader: l}
 }
 
-func TestPreviewFromTheDirectoryEqualsPreviewFromADownload(t *testing.T) {
+func TestPreviewFromDirectoryMatchesPreviewFromDownload(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	const all = "allow: [{authenticated: true}]"
 	forbid := func(test string) string {
-		return reviewed(all, "forbid (principal is User, action, resource) when { principal has email && "+test+" };")
+		return billingConfig(all, "forbid (principal is User, action, resource) when { principal has email && "+test+" };")
 	}
 	configs := map[string]string{
-		"everyone":  reviewed(all, ""),
-		"groups":    reviewed("allow: [{groups: [okta/eng]}], deny: [{groups: [okta/finance]}]", ""),
-		"domains":   reviewed("allow: [{domains: [example.org]}]", ""),
-		"names":     reviewed(all+", deny: [{emails: [u1@example.com, u5@example.com]}, {users: [okta/u7]}]", ""),
-		"temporary": reviewed("allow: [{groups: [temporary/root, okta/finance]}]", ""),
-		"requesters": strings.Replace(reviewed("allow: [{groups: [temporary/root, okta/finance]}]", ""),
+		"everyone":  billingConfig(all, ""),
+		"groups":    billingConfig("allow: [{groups: [okta/eng]}], deny: [{groups: [okta/finance]}]", ""),
+		"domains":   billingConfig("allow: [{domains: [example.org]}]", ""),
+		"names":     billingConfig(all+", deny: [{emails: [u1@example.com, u5@example.com]}, {users: [okta/u7]}]", ""),
+		"temporary": billingConfig("allow: [{groups: [temporary/root, okta/finance]}]", ""),
+		"requesters": strings.Replace(billingConfig("allow: [{groups: [temporary/root, okta/finance]}]", ""),
 			"[okta/eng, okta/auditors]", "[okta/auditors]", 1),
-		"provider": strings.Replace(reviewed(all, ""), "identity_providers: [okta]", "identity_providers: [google]", 1),
+		"provider": strings.Replace(billingConfig(all, ""), "identity_providers: [okta]", "identity_providers: [google]", 1),
 		"pattern":  forbid(`principal.email like "*1@*"`),
 		"opaque":   forbid(`[principal.email].contains("u1@example.com")`),
 	}
@@ -170,7 +170,7 @@ func TestPreviewFromTheDirectoryEqualsPreviewFromADownload(t *testing.T) {
 	const ssh = `upstreams: [{url: "ssh://10.0.0.5:22", host_key: ssh-ed25519 ` +
 		`AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl}], ssh: {personal_accounts: `
 	for name, source := range map[string]string{"by address": "domain: example.com", "by claim": "claim: login"} {
-		configs["accounts "+name] = strings.Replace(reviewed("allow: [{authenticated: true, accounts: [(own)]}]", ""),
+		configs["accounts "+name] = strings.Replace(billingConfig("allow: [{authenticated: true, accounts: [(own)]}]", ""),
 			`upstreams: [{url: "http://10.0.0.5"}]`, ssh+"{provider: okta, "+source+"}}", 1)
 	}
 
@@ -199,11 +199,11 @@ func TestPreviewFromTheDirectoryEqualsPreviewFromADownload(t *testing.T) {
 
 func TestPreviewDownloadsUsersIfTheDirectoryIsUnavailable(t *testing.T) {
 	t.Parallel()
-	l := &countingLeader{leader: company(t, routes)}
+	l := &countingLeader{fakeLeader: leaderWithStaff(t, routes)}
 	change := l.dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
 
 	p, err := l.local(fault.New(fault.Unavailable, "still loading")).Preview(t.Context(), change, 0)
-	if err != nil || l.sent != len(l.who) || len(p.Losses) != 1 || len(p.Losses[0].Users) != 1 {
+	if err != nil || l.sent != len(l.lastSignIns) || len(p.Losses) != 1 || len(p.Losses[0].Users) != 1 {
 		t.Errorf("downloaded %d users, preview = %+v, error %v; want all users downloaded and one user losing one route",
 			l.sent, p, err)
 	}
@@ -213,7 +213,7 @@ func TestPreviewDownloadsUsersIfTheDirectoryIsUnavailable(t *testing.T) {
 // denies them all.
 func allUsersLose(t testing.TB, users int) (*countingLeader, *iapmeshv1.ApplyResponse) {
 	const allow = "allow: [{groups: [okta/staff]}]"
-	l := newLeader(t, reviewed(allow, ""))
+	l := newLeader(t, billingConfig(allow, ""))
 	for i := range users {
 		groups := []string{"okta/staff"}
 		for g := range 9 {
@@ -222,7 +222,7 @@ func allUsersLose(t testing.TB, users int) (*countingLeader, *iapmeshv1.ApplyRes
 		l.signIn(fmt.Sprintf("u%06d@example.com", i),
 			identity.Identity{Subject: fmt.Sprintf("okta/%x", uint32(i)*2654435761), Groups: groups})
 	}
-	return &countingLeader{leader: l}, l.dryRun(t, reviewed(allow+", deny: [{domains: [example.com]}]", ""))
+	return &countingLeader{fakeLeader: l}, l.dryRun(t, billingConfig(allow+", deny: [{domains: [example.com]}]", ""))
 }
 
 // Reading or classifying a user's identity takes about ten allocations, and listing the user takes one.

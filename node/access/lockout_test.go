@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestLockoutRemedy(t *testing.T) {
+func TestLockoutRemedySuggestsCommandsByProvider(t *testing.T) {
 	t.Parallel()
 	blocked := keyring.Revocation{Kind: keyring.RevokeSubject, Value: "corp/1", At: now, Block: true}
 	revoked := blocked

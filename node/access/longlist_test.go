@@ -17,7 +17,7 @@ import (
 
 // emailListConfig returns a configuration with one route that allows the email addresses numbered first to
 // last.
-func listing(first, last int) string {
+func emailListConfig(first, last int) string {
 	var yaml strings.Builder
 	yaml.WriteString(settings + "---\nkind: Route\nname: hr\nhosts: [hr.example.com]\nanswer: {status: 200}\n" +
 		"identity_providers: [okta]\nallow:\n- emails:\n")
@@ -29,19 +29,19 @@ func listing(first, last int) string {
 
 // leaderWithListedUsers returns a leader whose route lists the given number of users, all of whom have
 // signed in.
-func listed(t testing.TB, users int) *leader {
+func leaderWithListedUsers(t testing.TB, users int) *fakeLeader {
 	t.Helper()
-	l := newLeader(t, listing(1, users))
+	l := newLeader(t, emailListConfig(1, users))
 	for i := 1; i <= users; i++ {
 		l.signIn(fmt.Sprintf("first.last%d@example.com", i), identity.Identity{Subject: fmt.Sprint("okta/", i)})
 	}
 	return l
 }
 
-func TestPreviewOfALongList(t *testing.T) {
+func TestPreviewOfLongEmailListNeedsFewRequests(t *testing.T) {
 	t.Parallel()
-	l := listed(t, 1000)
-	p, err := l.client().Preview(t.Context(), l.dryRun(t, listing(2, 1001)), 0)
+	l := leaderWithListedUsers(t, 1000)
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, emailListConfig(2, 1001)), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -68,16 +68,16 @@ func TestPreviewOfALongList(t *testing.T) {
 // in the number of addresses.
 func BenchmarkDiffOfAddresses(b *testing.B) {
 	for _, n := range []int{1000, 10_000} {
-		for name, after := range map[string]string{"one more": listing(1, n+1), "all others": listing(n+1, 2*n)} {
+		for name, after := range map[string]string{"one more": emailListConfig(1, n+1), "all others": emailListConfig(n+1, 2*n)} {
 			b.Run(fmt.Sprint(n, "/", name), func(b *testing.B) {
-				l := listed(b, n)
+				l := leaderWithListedUsers(b, n)
 				benchmarkDiff(b, l, l.dryRun(b, after))
 			})
 		}
 	}
 }
 
-func benchmarkDiff(b *testing.B, l *leader, dryRun *iapmeshv1.ApplyResponse) {
+func benchmarkDiff(b *testing.B, l *fakeLeader, dryRun *iapmeshv1.ApplyResponse) {
 	reportCPU(b, func() {
 		for _, ch := range dryRun.Changes {
 			if _, err := resource.Diff(ch.Before, ch.After); err != nil {

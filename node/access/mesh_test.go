@@ -23,17 +23,17 @@ import (
 
 // fakeLeader answers the API calls of an access.Mesh, so that tests can use audit records that no honest
 // node would write. The tests in cmd/iapmesh cover the same features with real nodes.
-type leader struct {
+type fakeLeader struct {
 	grpc.ClientConnInterface
-	*mesh
+	*fakeMesh
 	resources *iapmeshv1.GetResourcesResponse // the configuration that has been in force for the past day
-	log       *auditLog
+	log       *fakeAuditLog
 	keys      []*iapmeshv1.ProvisioningKey
 }
 
-func newLeader(t testing.TB, yaml string, blocked ...string) *leader {
+func newLeader(t testing.TB, yaml string, blocked ...string) *fakeLeader {
 	t.Helper()
-	l := &leader{mesh: newMesh(t, yaml, blocked...), log: new(auditLog)}
+	l := &fakeLeader{fakeMesh: newMesh(t, yaml, blocked...), log: new(fakeAuditLog)}
 	l.resources = &iapmeshv1.GetResourcesResponse{Resources: parse(t, yaml), ManifestDigest: l.view.Config.Digest[:],
 		Manifest: &iapmeshv1.Manifest{At: state.Stamp(now.Add(-24 * time.Hour))}}
 	return l
@@ -51,12 +51,12 @@ func parse(t testing.TB, yaml string) (out []*iapmeshv1.Resource) {
 	return out
 }
 
-func (l *leader) client() *access.Mesh {
+func (l *fakeLeader) client() *access.Mesh {
 	return &access.Mesh{API: l, Aggregators: []access.Aggregator{{Name: "agg-1", Client: l.log}},
 		Now: func() time.Time { return now }}
 }
 
-func (l *leader) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc.CallOption) (err error) {
+func (l *fakeLeader) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc.CallOption) (err error) {
 	var answer proto.Message
 	switch req := req.(type) {
 	case *iapmeshv1.ListNodesRequest:
@@ -85,18 +85,18 @@ func (l *leader) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc.
 }
 
 // fakeAuditLog is an aggregator that filters its records only by kind, request ID and route.
-type auditLog struct {
+type fakeAuditLog struct {
 	iapmeshv1.AuditServiceClient
 	records []audit.Record
 	down    bool
-	silent  bool
+	hangs   bool
 	copies  uint64 // how many of the matching records are copies from other aggregators
 }
 
-func (a *auditLog) Query(
+func (a *fakeAuditLog) Query(
 	ctx context.Context, req *iapmeshv1.QueryRequest, _ ...grpc.CallOption,
 ) (iapmeshv1.AuditService_QueryClient, error) {
-	if a.silent {
+	if a.hangs {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
@@ -136,7 +136,7 @@ const requestID = "4f1c20b7a9d34e5f8a6b7c8d9e0f1a2b"
 
 // allowed returns the audit record of an allowed request by ana to billing an hour ago, with the edits
 // applied.
-func (l *leader) allowed(edits ...func(*audit.Record)) audit.Record {
+func (l *fakeLeader) allowed(edits ...func(*audit.Record)) audit.Record {
 	r := audit.Record{Kind: audit.KindDecision, Time: now.Add(-time.Hour), RequestID: requestID, Route: "billing",
 		Method: "GET", Host: "billing.example.com", Path: "/invoices", SourceIP: "203.0.113.24", Node: "n1",
 		Region: "eu-west", Decision: audit.Allow, Reason: "allowed by billing#0", Policies: []string{"billing#0"},
@@ -148,7 +148,7 @@ func (l *leader) allowed(edits ...func(*audit.Record)) audit.Record {
 	return r
 }
 
-func TestASearchAsksAllAggregators(t *testing.T) {
+func TestSearchQueriesAllAggregators(t *testing.T) {
 	t.Parallel()
 	l := newLeader(t, routes)
 	at := func(after time.Duration, node string) audit.Record {
@@ -157,8 +157,8 @@ func TestASearchAsksAllAggregators(t *testing.T) {
 	l.log.records = []audit.Record{at(1, "n1"), at(3, "n1")}
 
 	m := l.client()
-	m.Aggregators = append(m.Aggregators, access.Aggregator{Name: "agg-2", Client: &auditLog{down: true}},
-		access.Aggregator{Name: "agg-3", Client: &auditLog{records: []audit.Record{at(1, "n1"), at(2, "n2")}}})
+	m.Aggregators = append(m.Aggregators, access.Aggregator{Name: "agg-2", Client: &fakeAuditLog{down: true}},
+		access.Aggregator{Name: "agg-3", Client: &fakeAuditLog{records: []audit.Record{at(1, "n1"), at(2, "n2")}}})
 
 	found, err := m.Search(t.Context(), &iapmeshv1.QueryRequest{Limit: 2})
 	if err != nil || found.Matches != 3 || len(found.Records) != 2 || found.Records[0].ID != "n2/1/1" ||
@@ -173,20 +173,20 @@ func TestASearchAsksAllAggregators(t *testing.T) {
 	}
 }
 
-func TestASearchCountsNoCopyTwice(t *testing.T) {
+func TestSearchDoesNotCountCopiesTwice(t *testing.T) {
 	t.Parallel()
 	// logWith returns an aggregator with the given numbers of records from the nodes n1 and n2.
-	has := func(n1, n2 int, copies uint64) *auditLog {
-		return &auditLog{copies: copies, records: slices.Concat(slices.Repeat([]audit.Record{{Node: "n1"}}, n1),
+	logWith := func(n1, n2 int, copies uint64) *fakeAuditLog {
+		return &fakeAuditLog{copies: copies, records: slices.Concat(slices.Repeat([]audit.Record{{Node: "n1"}}, n1),
 			slices.Repeat([]audit.Record{{Node: "n2"}}, n2))}
 	}
 
-	for name, logs := range map[string][]*auditLog{
-		"no copies":                    {has(7, 0, 0), has(0, 3, 0)},
-		"some copies":                  {has(7, 1, 1), has(4, 3, 4)},
-		"all copies":                   {has(7, 3, 3), has(7, 3, 7)},
-		"the other one is down":        {has(7, 3, 3), {down: true}},
-		"its replacement still copies": {has(7, 3, 3), has(5, 0, 5)},
+	for name, logs := range map[string][]*fakeAuditLog{
+		"no copies":                    {logWith(7, 0, 0), logWith(0, 3, 0)},
+		"some copies":                  {logWith(7, 1, 1), logWith(4, 3, 4)},
+		"all copies":                   {logWith(7, 3, 3), logWith(7, 3, 7)},
+		"the other one is down":        {logWith(7, 3, 3), {down: true}},
+		"its replacement still copies": {logWith(7, 3, 3), logWith(5, 0, 5)},
 	} {
 		var m access.Mesh
 		for _, log := range logs {
@@ -198,7 +198,7 @@ func TestASearchCountsNoCopyTwice(t *testing.T) {
 	}
 }
 
-func TestRoutesSayWhoMayOpenThem(t *testing.T) {
+func TestRoutesSummarizeWhoHasAccess(t *testing.T) {
 	t.Parallel()
 	all, err := newLeader(t, routes).client().Routes(t.Context())
 	var got []string
@@ -214,9 +214,9 @@ func TestRoutesSayWhoMayOpenThem(t *testing.T) {
 	}
 }
 
-func TestUsersCannotMakeASearchFailWithLongPaths(t *testing.T) {
+func TestSearchTruncatesResultsWithVeryLongPaths(t *testing.T) {
 	t.Parallel()
-	log, path := new(auditLog), "/"+strings.Repeat("a", 60<<10)
+	log, path := new(fakeAuditLog), "/"+strings.Repeat("a", 60<<10)
 	for i := range 1200 {
 		log.records = append(log.records, audit.Record{Kind: audit.KindDecision, Time: time.Unix(int64(i), 0), Path: path})
 	}

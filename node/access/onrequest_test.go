@@ -14,7 +14,7 @@ import (
 // billingConfig returns a configuration with a billing route that has the given rules, an optional Cedar
 // policy, and two temporary groups. Users eve and aud may request the group root. Users eve, ana and the
 // blocked mallory may activate the group fire without approval.
-func reviewed(rules, policy string) string {
+func billingConfig(rules, policy string) string {
 	yaml := settings + `---
 {kind: TemporaryGroup, name: root, requesters: [okta/eng, okta/auditors], approvers: [okta/finance], max: 4h}
 ---
@@ -24,12 +24,12 @@ func reviewed(rules, policy string) string {
 {kind: Route, name: billing, hosts: [billing.example.com], upstreams: [{url: "http://10.0.0.5"}],
  identity_providers: [okta], ` + rules + "}\n"
 	if policy != "" {
-		yaml += cedar + policy + "\n"
+		yaml += cedarPolicyPrefix + policy + "\n"
 	}
 	return yaml
 }
 
-func TestAReviewCountsWhoCanTakeAccess(t *testing.T) {
+func TestReviewCountsUsersWhoCanGetTemporaryAccess(t *testing.T) {
 	t.Parallel()
 	const (
 		nobody   = "0 of 4 known users can access billing"
@@ -67,7 +67,7 @@ func TestAReviewCountsWhoCanTakeAccess(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			resp := company(t, reviewed(tc.rules, tc.policy)).ask(t, &iapmeshv1.ListAccessRequest{Route: "billing"})
+			resp := leaderWithStaff(t, billingConfig(tc.rules, tc.policy)).listAccess(t, &iapmeshv1.ListAccessRequest{Route: "billing"})
 
 			got := []string{access.RouteHeadline("billing", resp)}
 			for _, r := range resp.OnRequest.GetRequesters() {
@@ -85,10 +85,10 @@ func TestAReviewCountsWhoCanTakeAccess(t *testing.T) {
 	}
 }
 
-func TestAReviewNamesTheGroupsAndCountsBeyondItsLimit(t *testing.T) {
+func TestReviewListsTemporaryGroupsAndCountsPastLimit(t *testing.T) {
 	t.Parallel()
-	l := company(t, reviewed("allow: [{groups: [temporary/fire, temporary/root], mfa: 5m}]", ""))
-	on := l.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 1}).OnRequest
+	l := leaderWithStaff(t, billingConfig("allow: [{groups: [temporary/fire, temporary/root], mfa: 5m}]", ""))
+	on := l.listAccess(t, &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 1}).OnRequest
 	if len(on.Requesters) != 1 || on.WithoutApproval != 2 || on.WithApproval != 1 {
 		t.Errorf("OnRequest with a limit of 1 = %v, want 1 requester listed, 2 counted without approval and 1 with approval",
 			on)
@@ -104,7 +104,7 @@ func TestAReviewNamesTheGroupsAndCountsBeyondItsLimit(t *testing.T) {
 		t.Error(diff)
 	}
 
-	reason := l.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Access[0].Reason
+	reason := l.listAccess(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Access[0].Reason
 	if !strings.HasSuffix(reason, "; they can activate temporary/fire immediately, without approval; they can request temporary/root") {
 		t.Errorf("reason for eve = %q, want it to say that she can activate temporary/fire and request temporary/root",
 			reason)

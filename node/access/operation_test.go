@@ -22,19 +22,19 @@ mcp: {}
 allow: [{users: [okta/ana], tools: [search, get_*]}]
 `
 
-func calls(tool string) func(*audit.Record) {
+func callsTool(tool string) func(*audit.Record) {
 	return func(r *audit.Record) {
 		r.Route, r.Method, r.Host, r.Path = "tickets", "POST", "tickets.example.com", "/"
 		r.Policies, r.Detail = []string{"tickets#0"}, map[string]string{"tool": tool}
 	}
 }
 
-func TestAChangeOfToolsIsAChangeOfAccess(t *testing.T) {
+func TestPreviewReportsChangesToAllowedTools(t *testing.T) {
 	t.Parallel()
 	const more, less = "This change expands access to tickets for 1 user", "This change limits access to tickets for 1 user"
 	const call = "tickets: 1 user: ana@example.com: POST tickets.example.com/ with tool "
 	tools := func(list string) string { return strings.Replace(toolRoutes, ", tools: [search, get_*]", list, 1) }
-	const noDrop = cedar + `forbid(principal, action, resource) when { context has tool && context.tool == "drop" };`
+	const noDrop = cedarPolicyPrefix + `forbid(principal, action, resource) when { context has tool && context.tool == "drop" };`
 	plain := strings.Replace(tools(""), "mcp: {}\n", "", 1)
 
 	for name, tc := range map[string]struct {
@@ -49,7 +49,7 @@ func TestAChangeOfToolsIsAChangeOfAccess(t *testing.T) {
 		"a shared forbid":  {tools(""), tools("") + noDrop, []string{less, "-" + call + "drop"}},
 		"a route lost mcp": {tools("") + noDrop, plain + noDrop, []string{more + ", and may affect other access", "+" + call + "drop"}},
 	} {
-		l := company(t, tc.before)
+		l := leaderWithStaff(t, tc.before)
 		p, err := l.client().Preview(t.Context(), l.dryRun(t, tc.after), 0)
 		if err != nil {
 			t.Fatalf("%s: Preview: %v", name, err)
@@ -60,10 +60,10 @@ func TestAChangeOfToolsIsAChangeOfAccess(t *testing.T) {
 	}
 }
 
-func TestAReplayUsesTheRecordedTool(t *testing.T) {
+func TestPreviewReplaysRequestsWithRecordedTool(t *testing.T) {
 	t.Parallel()
-	l := company(t, toolRoutes)
-	l.log.records = []audit.Record{l.allowed(calls("search")), l.allowed(calls("get_a")), l.allowed(calls("get_b"))}
+	l := leaderWithStaff(t, toolRoutes)
+	l.log.records = []audit.Record{l.allowed(callsTool("search")), l.allowed(callsTool("get_a")), l.allowed(callsTool("get_b"))}
 
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(toolRoutes, ", get_*", "", 1)), 10)
 	if err != nil || p.Requests != 3 || len(p.Losses) != 1 || p.Losses[0].Users[0].Requests != 2 {
@@ -71,10 +71,10 @@ func TestAReplayUsesTheRecordedTool(t *testing.T) {
 	}
 }
 
-func TestExplainUsesTheRecordedTool(t *testing.T) {
+func TestExplainUsesRecordedTool(t *testing.T) {
 	t.Parallel()
 	l := newLeader(t, toolRoutes)
-	l.log.records = []audit.Record{groups(6 * time.Hour), l.allowed(calls("drop"), refused("default deny"))}
+	l.log.records = []audit.Record{groupsRecord(6 * time.Hour), l.allowed(callsTool("drop"), refused("default deny"))}
 
 	e, err := l.client().Explain(t.Context(), requestID)
 	if err != nil {
@@ -99,7 +99,7 @@ postgres: {accounts: {reader: a, owner: b}}
 allow: [{users: [okta/ana], accounts: [r*]}]
 `
 
-func TestAChangeOfAccountsIsAChangeOfAccess(t *testing.T) {
+func TestPreviewReportsChangesToAllowedAccounts(t *testing.T) {
 	t.Parallel()
 	const more, less = "This change expands access to orders for 1 user", "This change limits access to orders for 1 user"
 	const login = "orders: 1 user: ana@example.com: CONNECT orders.example.com:5432 with account "
@@ -109,7 +109,7 @@ func TestAChangeOfAccountsIsAChangeOfAccess(t *testing.T) {
 		{"owner: b", "replica: b"}: {more, "+" + login + "replica"},
 		{"reader: a, ", ""}:        {"This change removes access to orders for 1 user", "-" + login + "reader"},
 	} {
-		l := company(t, accountRoutes)
+		l := leaderWithStaff(t, accountRoutes)
 		p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(accountRoutes, change[0], change[1], 1)), 0)
 		if err != nil {
 			t.Fatalf("Preview of the replacement %q: %v", change, err)
@@ -120,7 +120,7 @@ func TestAChangeOfAccountsIsAChangeOfAccess(t *testing.T) {
 	}
 }
 
-func TestExplainTakesTheDecisionWithTheAccount(t *testing.T) {
+func TestExplainPicksDecisionThatHasAccount(t *testing.T) {
 	t.Parallel()
 	connects := func(account string) func(*audit.Record) {
 		return func(r *audit.Record) {
@@ -130,7 +130,7 @@ func TestExplainTakesTheDecisionWithTheAccount(t *testing.T) {
 	}
 
 	l := newLeader(t, accountRoutes)
-	l.log.records = []audit.Record{groups(6 * time.Hour), l.allowed(connects("")), l.allowed(connects("reader")),
+	l.log.records = []audit.Record{groupsRecord(6 * time.Hour), l.allowed(connects("")), l.allowed(connects("reader")),
 		l.allowed(connects(""))}
 
 	e, err := l.client().Explain(t.Context(), requestID)

@@ -28,7 +28,7 @@ var personalRules = map[string]string{
 
 // personalConfig returns a configuration whose route repeats rule for the people numbered first to last.
 // The YAML in more is appended to the route.
-func personal(rule string, first, last int, more string) string {
+func personalConfig(rule string, first, last int, more string) string {
 	var accounts, rules []string
 	for i := first; i <= last; i++ {
 		accounts, rules = append(accounts, fmt.Sprint("u", i)), append(rules, strings.ReplaceAll(rule, "#", fmt.Sprint(i)))
@@ -46,9 +46,9 @@ func personal(rule string, first, last int, more string) string {
 
 // withPersonalRules returns a leader with the given number of people, each of whom has their own rule and
 // has signed in.
-func withPersonalRules(t testing.TB, rule string, people int) *leader {
+func withPersonalRules(t testing.TB, rule string, people int) *fakeLeader {
 	t.Helper()
-	l := newLeader(t, personal(rule, 1, people, ""))
+	l := newLeader(t, personalConfig(rule, 1, people, ""))
 	for i := 1; i <= people; i++ {
 		l.signIn(fmt.Sprintf("u%d@example.com", i),
 			identity.Identity{Subject: fmt.Sprint("okta/u", i), Groups: []string{fmt.Sprint("okta/g", i)}})
@@ -74,7 +74,7 @@ func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 		rule := personalRules[name]
 		measure := func(people int) (cases, allocations float64) {
 			l := withPersonalRules(t, rule, people)
-			change := l.dryRun(t, personal(rule, 2, people+1, "")) // shifting the range gives every rule a different ID
+			change := l.dryRun(t, personalConfig(rule, 2, people+1, "")) // shifting the range gives every rule a different ID
 
 			var p *access.Preview
 			allocations = testing.AllocsPerRun(1, func() {
@@ -106,7 +106,7 @@ func TestDiffFindsEachPersonAmongMany(t *testing.T) {
 	rule := personalRules["addresses"]
 	l := withPersonalRules(t, rule, 120)
 
-	p, err := l.client().Preview(t.Context(), l.dryRun(t, personal(rule, 1, 120, "deny: [{accounts: [u7, u11*]}]")), 0)
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, personalConfig(rule, 1, 120, "deny: [{accounts: [u7, u11*]}]")), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -121,7 +121,7 @@ func TestDiffFindsEachPersonAmongMany(t *testing.T) {
 	}
 }
 
-func TestDiffFindsTheLastOfThousandsOfTools(t *testing.T) {
+func TestDiffFindsRemovedToolAmongThousands(t *testing.T) {
 	t.Parallel()
 	with := func(tools int) string {
 		names := make([]string, tools)
@@ -131,7 +131,7 @@ func TestDiffFindsTheLastOfThousandsOfTools(t *testing.T) {
 		return strings.Replace(toolRoutes, "search, get_*", strings.Join(names, ", "), 1)
 	}
 
-	l := company(t, with(2500))
+	l := leaderWithStaff(t, with(2500))
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, with(2499)), 0)
 	if err != nil || len(p.Losses) != 1 || !strings.HasSuffix(p.Losses[0].Example, "t2499") || p.Cases > 100 {
 		t.Errorf("Preview = %+v, %v; want one loss, for the tool t2499, with at most 100 test requests", p, err)
@@ -139,12 +139,12 @@ func TestDiffFindsTheLastOfThousandsOfTools(t *testing.T) {
 }
 
 // countdownContext reports DeadlineExceeded once Err has been called more than left times.
-type endingContext struct {
+type countdownContext struct {
 	context.Context
 	left int
 }
 
-func (c *endingContext) Err() error {
+func (c *countdownContext) Err() error {
 	c.left--
 	if c.left < 0 {
 		return context.DeadlineExceeded
@@ -152,29 +152,29 @@ func (c *endingContext) Err() error {
 	return nil
 }
 
-func TestDiffGivesNoPartialAnswerWhenItsTimeIsOver(t *testing.T) {
+func TestDiffReturnsNoPartialResultAfterDeadline(t *testing.T) {
 	t.Parallel()
-	l := company(t, accountRoutes)
+	l := leaderWithStaff(t, accountRoutes)
 	change := l.dryRun(t, strings.Replace(accountRoutes, "[r*]", "[owner]", 1))
 
-	whole := &endingContext{t.Context(), 1 << 20}
+	whole := &countdownContext{t.Context(), 1 << 20}
 	p, err := l.client().Preview(whole, change, 0)
-	asked := 1<<20 - whole.left
-	if err != nil || asked <= p.Cases {
-		t.Fatalf("Preview checked the deadline %d times, want more often than it has test requests: %+v, %v", asked, p, err)
+	deadlineChecks := 1<<20 - whole.left
+	if err != nil || deadlineChecks <= p.Cases {
+		t.Fatalf("Preview checked the deadline %d times, want more often than it has test requests: %+v, %v", deadlineChecks, p, err)
 	}
 
-	for left := range asked {
-		if p, err := l.client().Preview(&endingContext{t.Context(), left}, change, 0); !fault.Is(err, fault.Unavailable) {
-			t.Fatalf("deadline after %d of %d checks: Preview = %+v, %v; want Unavailable", left, asked, p, err)
+	for left := range deadlineChecks {
+		if p, err := l.client().Preview(&countdownContext{t.Context(), left}, change, 0); !fault.Is(err, fault.Unavailable) {
+			t.Fatalf("deadline after %d of %d checks: Preview = %+v, %v; want Unavailable", left, deadlineChecks, p, err)
 		}
 	}
 }
 
-func TestAccessNeedsAnAccountThatTheRouteLists(t *testing.T) {
+func TestAccessRequiresAccountListedInRoute(t *testing.T) {
 	t.Parallel()
-	l := company(t, strings.Replace(accountRoutes, "[r*]", "[gone]", 1))
-	row := l.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/ana", Route: "orders"}).Access[0]
+	l := leaderWithStaff(t, strings.Replace(accountRoutes, "[r*]", "[gone]", 1))
+	row := l.listAccess(t, &iapmeshv1.ListAccessRequest{User: "okta/ana", Route: "orders"}).Access[0]
 	if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO || row.Now ||
 		row.Reason != "refused: the policies allow none of postgres.accounts" {
 		t.Errorf("access = %v, want it refused because the policies allow none of postgres.accounts", row)
@@ -188,7 +188,7 @@ func BenchmarkDiffOfPersonalAccounts(b *testing.B) {
 		for _, people := range []int{100, 400, 1600} {
 			b.Run(fmt.Sprint(name, "/", people), func(b *testing.B) {
 				l := withPersonalRules(b, personalRules[name], people)
-				benchmarkDiff(b, l, l.dryRun(b, personal(personalRules[name], 1, people+1, "")))
+				benchmarkDiff(b, l, l.dryRun(b, personalConfig(personalRules[name], 1, people+1, "")))
 			})
 		}
 	}

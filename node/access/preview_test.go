@@ -20,7 +20,7 @@ import (
 )
 
 // dryRun returns the response that the leader would give to a dry run of the given configuration.
-func (l *leader) dryRun(t testing.TB, yaml string) *iapmeshv1.ApplyResponse {
+func (l *fakeLeader) dryRun(t testing.TB, yaml string) *iapmeshv1.ApplyResponse {
 	t.Helper()
 	out := &iapmeshv1.ApplyResponse{ManifestDigest: newMesh(t, yaml).view.Config.Digest[:]}
 	changes := map[string]*iapmeshv1.ResourceChange{}
@@ -52,7 +52,7 @@ func effects(p *access.Preview) []string {
 	return out
 }
 
-func company(t *testing.T, yaml string) *leader {
+func leaderWithStaff(t *testing.T, yaml string) *fakeLeader {
 	t.Helper()
 	l := newLeader(t, yaml, "okta/mallory")
 	for name, groups := range map[string][]string{"ana": {"okta/finance"}, "aud": {"okta/auditors"}, "eve": {"okta/eng"},
@@ -62,9 +62,9 @@ func company(t *testing.T, yaml string) *leader {
 	return l
 }
 
-const cedar = "---\nkind: Policy\nname: p\ncedar: |\n  @id(\"p\") "
+const cedarPolicyPrefix = "---\nkind: Policy\nname: p\ncedar: |\n  @id(\"p\") "
 
-const denyInvoicePDFs = cedar + `forbid (principal, action in Action::"http", resource == Route::"billing") ` +
+const denyInvoicePDFs = cedarPolicyPrefix + `forbid (principal, action in Action::"http", resource == Route::"billing") ` +
 	`when { context.http.path like "/inv*7*" && context.http.path like "/*ces/*.pdf" };` + "\n"
 
 func TestPreview(t *testing.T) {
@@ -121,12 +121,12 @@ func TestPreview(t *testing.T) {
 			"This change removes access to 2 routes for 1 service",
 			"-menu: 1 service: service/backup: GET menu.example.com/",
 			"-vault: 1 service: service/backup: GET vault.example.com/"}},
-		"a policy for all routes": {before + cedar + `forbid (principal == User::"okta/eve", action, resource);` + "\n", []string{
+		"a policy for all routes": {before + cedarPolicyPrefix + `forbid (principal == User::"okta/eve", action, resource);` + "\n", []string{
 			"This change removes access to 3 routes for 1 user",
 			"-db: 1 user: eve@example.com: CONNECT db.example.com:5432",
 			"-vault: 1 user: eve@example.com: GET vault.example.com/, signed in by mfa",
 			"-warehouse: 1 user: eve@example.com: GET any.warehouse.example.com/stock from 10.0.0.0"}},
-		"a pattern": {before + cedar + `forbid (principal, action in Action::"http", resource == Route::"billing") when { context.http.path like "*.pdf" };` + "\n", []string{
+		"a pattern": {before + cedarPolicyPrefix + `forbid (principal, action in Action::"http", resource == Route::"billing") when { context.http.path like "*.pdf" };` + "\n", []string{
 			"This change limits access to billing for 2 users",
 			"-billing: 1 user: aud@example.com; anybody in okta/auditors: GET billing.example.com/.pdf",
 			"-billing: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/.pdf"}},
@@ -141,7 +141,7 @@ func TestPreview(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			l := company(t, before)
+			l := leaderWithStaff(t, before)
 			p, err := l.client().Preview(t.Context(), l.dryRun(t, tc.after), access.RequestsDecided)
 			if err != nil {
 				t.Fatal(err)
@@ -154,10 +154,10 @@ func TestPreview(t *testing.T) {
 }
 
 // The leader hides a stored private key from viewers.
-func TestPreviewWithAResourceThatIsPartlyHidden(t *testing.T) {
+func TestPreviewHandlesPartlyHiddenResource(t *testing.T) {
 	t.Parallel()
 	const keyed = "---\nkind: Route\nname: keyed\nhosts: [k.example.com]\nanswer: {status: 200, text: SECRET}\n"
-	l := company(t, routes+keyed)
+	l := leaderWithStaff(t, routes+keyed)
 	change := l.dryRun(t, strings.Replace(routes, "[okta/finance]", "[okta/eng]", 1)+keyed)
 	change.Changes = slices.DeleteFunc(change.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Name == "keyed" })
@@ -176,9 +176,9 @@ func TestPreviewWithAResourceThatIsPartlyHidden(t *testing.T) {
 }
 
 // No generated test request matches both patterns, but a recorded request does.
-func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
+func TestRecordedRequestsRevealLossesThatTestRequestsMiss(t *testing.T) {
 	t.Parallel()
-	l := company(t, routes)
+	l := leaderWithStaff(t, routes)
 	pdf := func(r *audit.Record) { r.Path = "/invoices/7.pdf" }
 	l.log.records = []audit.Record{l.allowed(pdf), l.allowed(), l.allowed(pdf), l.allowed(pdf),
 		l.allowed(pdf, func(r *audit.Record) { r.Node = "n3" }),
@@ -206,10 +206,10 @@ func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
 
 // A Kubernetes exec starts with a GET request, but counts as a POST once the route is marked as a
 // Kubernetes route.
-func TestPreviewTakesExecFromReaders(t *testing.T) {
+func TestPreviewShowsReadOnlyUsersLosingKubernetesExec(t *testing.T) {
 	t.Parallel()
 	before := strings.Replace(routes, "[okta/finance]}", "[okta/finance], methods: read}", 1)
-	l := company(t, before)
+	l := leaderWithStaff(t, before)
 	const pod = "/api/v1/namespaces/shop/pods/web"
 	l.log.records = []audit.Record{l.allowed(func(r *audit.Record) { r.Path = pod + "/exec" }),
 		l.allowed(func(r *audit.Record) { r.Path = pod + "/log" })}
@@ -228,14 +228,14 @@ func TestPreviewTakesExecFromReaders(t *testing.T) {
 	}
 }
 
-func TestAPreviewNeedsNoAggregator(t *testing.T) {
+func TestPreviewWorksWithoutAggregator(t *testing.T) {
 	t.Parallel()
-	l := company(t, routes)
+	l := leaderWithStaff(t, routes)
 	change := l.dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
 
 	for why, aggregators := range map[string][]access.Aggregator{"the mesh has no aggregator": nil,
-		"aggregator agg-1: connection refused": {{Name: "agg-1", Client: &auditLog{down: true}}},
-		"aggregator agg-1: timed out":          {{Name: "agg-1", Client: &auditLog{silent: true}}}} {
+		"aggregator agg-1: connection refused": {{Name: "agg-1", Client: &fakeAuditLog{down: true}}},
+		"aggregator agg-1: timed out":          {{Name: "agg-1", Client: &fakeAuditLog{hangs: true}}}} {
 		m := l.client()
 		if m.Aggregators = aggregators; strings.HasSuffix(why, "timed out") {
 			m.Patience = time.Millisecond
@@ -249,10 +249,10 @@ func TestAPreviewNeedsNoAggregator(t *testing.T) {
 	}
 }
 
-func TestAPreviewIsOfOneConfiguration(t *testing.T) {
+func TestPreviewFailsIfConfigurationChangedSinceDryRun(t *testing.T) {
 	t.Parallel()
-	change := company(t, routes).dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
-	meanwhile := company(t, strings.Replace(routes, "okta/eng", "okta/ops", 1))
+	change := leaderWithStaff(t, routes).dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
+	meanwhile := leaderWithStaff(t, strings.Replace(routes, "okta/eng", "okta/ops", 1))
 	if _, err := meanwhile.client().Preview(t.Context(), change, 0); !fault.Is(err, fault.Conflict) {
 		t.Errorf("Preview after a concurrent change: got error %v, want Conflict", err)
 	}
@@ -261,14 +261,14 @@ func TestAPreviewIsOfOneConfiguration(t *testing.T) {
 func TestPreviewToleratesOtherChangesIfZonesAreDelegated(t *testing.T) {
 	t.Parallel()
 	const delegated = routes + "\n---\n{kind: Zone, name: shop, editors: {groups: [okta/shop], hosts: [shop.example.org]}}\n"
-	change := company(t, delegated).dryRun(t, strings.Replace(delegated, "okta/finance", "okta/hr", 1))
+	change := leaderWithStaff(t, delegated).dryRun(t, strings.Replace(delegated, "okta/finance", "okta/hr", 1))
 
-	added := company(t, delegated+"---\n{kind: Route, name: shop.web, zone: shop, hosts: [shop.example.org], answer: {status: 200}}")
+	added := leaderWithStaff(t, delegated+"---\n{kind: Route, name: shop.web, zone: shop, hosts: [shop.example.org], answer: {status: 200}}")
 	if p, err := added.client().Preview(t.Context(), change, 0); err != nil || len(p.Losses) == 0 {
 		t.Errorf("after a team added a route: %+v, %v", p, err)
 	}
 
-	edited := company(t, strings.Replace(delegated, "okta/finance", "okta/ops", 1))
+	edited := leaderWithStaff(t, strings.Replace(delegated, "okta/finance", "okta/ops", 1))
 	if _, err := edited.client().Preview(t.Context(), change, 0); !fault.Is(err, fault.Conflict) {
 		t.Errorf("after a change to the same route: got %v, want a conflict", err)
 	}
@@ -292,7 +292,7 @@ func BenchmarkPreview(b *testing.B) {
 	}
 }
 
-func TestPreviewOfARouteThatImpersonatesByEmailAddress(t *testing.T) {
+func TestPreviewHandlesRouteThatImpersonatesByEmail(t *testing.T) {
 	t.Parallel()
 	kube := routes + "\n---\nkind: Route\nname: kube\nhosts: [kube.example.com]\nidentity_providers: [okta]\n" +
 		"upstreams: [{url: http://127.0.0.1:1}]\nassertion: {claim_headers: {Impersonate-User: email}}\n"
@@ -303,11 +303,11 @@ func TestPreviewOfARouteThatImpersonatesByEmailAddress(t *testing.T) {
 	}
 }
 
-func TestADenyOfOneAddressDoesNotKeepOutAWholeGroup(t *testing.T) {
+func TestDenyOfOneEmailDoesNotExcludeWholeGroup(t *testing.T) {
 	t.Parallel()
 	before := strings.Replace(routes, "deny: [", "deny: [{emails: [eve@example.com]}, ", 1)
-	l := company(t, before)
-	row := l.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/finance"}, Route: "billing"}).Access[0]
+	l := leaderWithStaff(t, before)
+	row := l.listAccess(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/finance"}, Route: "billing"}).Access[0]
 	if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES {
 		t.Errorf("access of the group okta/finance = %v, want YES", row)
 	}
@@ -322,7 +322,7 @@ func TestPreviewNotesOnlyRelevantUnknownGroups(t *testing.T) {
 	t.Parallel()
 	among := newMesh(t, routes).view.Config.Policy.GroupsAmong("okta", true, false, false)
 	before := strings.Replace(routes, "okta/eng", "okta/unknown", 1)
-	l := company(t, before)
+	l := leaderWithStaff(t, before)
 	l.signIn("max@example.com", identity.Identity{Subject: "okta/max", GroupsAmong: among})
 
 	for edit, want := range map[[2]string]bool{
@@ -338,7 +338,7 @@ func TestPreviewNotesOnlyRelevantUnknownGroups(t *testing.T) {
 	}
 }
 
-func TestPreviewGivesAKnownUserOneResult(t *testing.T) {
+func TestPreviewListsKnownUserOnlyOnce(t *testing.T) {
 	t.Parallel()
 	l := newLeader(t, routes)
 	l.signIn("zoe@example.com", identity.Identity{Subject: "okta/zoe", Groups: []string{"okta/eng"}})
@@ -353,7 +353,7 @@ func TestPreviewGivesAKnownUserOneResult(t *testing.T) {
 	}
 }
 
-func TestHeadlineNamesAWholeProviderOrDomain(t *testing.T) {
+func TestHeadlineNamesWholeProviderOrDomain(t *testing.T) {
 	t.Parallel()
 	const before = moreRoutes + "groups: [none]\n"
 	const route = "---\nkind: Route\nname: wiki\nhosts: [wiki.example.com]\nupstreams: [{url: http://10.0.0.9}]\n" +
@@ -366,7 +366,7 @@ func TestHeadlineNamesAWholeProviderOrDomain(t *testing.T) {
 	} {
 		t.Run(rule, func(t *testing.T) {
 			t.Parallel()
-			l := company(t, before)
+			l := leaderWithStaff(t, before)
 
 			p, err := l.client().Preview(t.Context(), l.dryRun(t, before+route+"allow: [{"+rule+"}]\n"),
 				access.RequestsDecided)

@@ -62,7 +62,7 @@ func expectDecisions(t *testing.T, yaml, expect, requests string) {
 	}
 }
 
-func TestPastedRemedyKeepsOutsidersOut(t *testing.T) {
+func TestSuggestedForbidPolicyDeniesOutsiders(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -72,7 +72,7 @@ func TestPastedRemedyKeepsOutsidersOut(t *testing.T) {
 		denied    = outsiders + "; admins GET /admin/users"
 		anyUser   = "any user of okta (allow[0])"
 	)
-	for name, tc := range map[string]struct{ yaml, says, allowed, denied string }{
+	for name, tc := range map[string]struct{ yaml, wantWarning, allowed, denied string }{
 		"authenticated":    {webApp(everyoneRule + adminMFARule), anyUser, allowed, denied + "; service/ci GET /admin/"},
 		"anyone":           {webApp("{anyone: true}, " + adminMFARule), "anyone (allow[0])", allowed, denied},
 		"domain":           {webApp(domainRule + adminMFARule), "a user at example.com (allow[0])", allowed, denied},
@@ -152,8 +152,8 @@ func TestPastedRemedyKeepsOutsidersOut(t *testing.T) {
 			t.Parallel()
 			warnings := applyWarnings(t, searchMesh, tc.yaml)
 			t.Log(strings.Join(warnings, "\n"))
-			if !strings.Contains(strings.Join(warnings, "\n"), tc.says) {
-				t.Fatalf("no warning contains %q, want one", tc.says)
+			if !strings.Contains(strings.Join(warnings, "\n"), tc.wantWarning) {
+				t.Fatalf("no warning contains %q, want one", tc.wantWarning)
 			}
 
 			pasted := tc.yaml
@@ -203,7 +203,7 @@ func TestOpenPathWithoutMFAWarnsOnlyWhenChanged(t *testing.T) {
 	}
 }
 
-func TestKnownUsersShowWhichRuleIsWider(t *testing.T) {
+func TestKnownUsersDetermineWhichRuleIsWider(t *testing.T) {
 	t.Parallel()
 	intern := identity.Identity{Subject: "okta/i", Email: "i@example.com", Groups: []string{"okta/staff"}}
 	employee := identity.Identity{Subject: "okta/e", Email: "e@example.com", Groups: []string{"okta/audit", "okta/staff"}}
@@ -237,7 +237,7 @@ func TestAdminPathWarnsAlthoughGroupsAreDisjoint(t *testing.T) {
 	}
 }
 
-func TestRemediesOfLargeRouteDoNotFailStrict(t *testing.T) {
+func TestLargeRouteWarningsSuggestCedarAndStayProven(t *testing.T) {
 	t.Parallel()
 	for _, wide := range []string{everyoneRule, domainRule} {
 		rules := wide
@@ -252,7 +252,7 @@ func TestRemediesOfLargeRouteDoNotFailStrict(t *testing.T) {
 	}
 }
 
-func TestSensibleRoutesHaveNoOpenPath(t *testing.T) {
+func TestReasonableRulesGetNoOpenPathWarning(t *testing.T) {
 	t.Parallel()
 	for _, rules := range []string{
 		staffRule + "{groups: [okta/contractors], paths: [/docs/]}",

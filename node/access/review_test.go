@@ -16,12 +16,12 @@ import (
 )
 
 // signInVariedUsers signs in two users for each combination of groups and kind of address.
-func (m *mesh) signInVariedUsers() {
+func (m *fakeMesh) signInVariedUsers() {
 	for _, groups := range [][]string{{"okta/eng"}, {"okta/auditors"}, {"okta/eng", "okta/finance"},
 		{"okta/eng", "okta/x,finance"}, {}, nil} {
 		for kind := range 12 {
-			who := identity.Identity{Subject: fmt.Sprint("okta/u", len(m.who)), Groups: groups, GroupsUnknown: groups == nil}
-			email := fmt.Sprintf("U%d@example.com", len(m.who))
+			who := identity.Identity{Subject: fmt.Sprint("okta/u", len(m.lastSignIns)), Groups: groups, GroupsUnknown: groups == nil}
+			email := fmt.Sprintf("U%d@example.com", len(m.lastSignIns))
 			switch kind / 2 {
 			case 1:
 				email = strings.Replace(email, ".com", ".org", 1)
@@ -32,7 +32,7 @@ func (m *mesh) signInVariedUsers() {
 			case 4:
 				email = "not valid " + email
 			case 5:
-				who.Subject = fmt.Sprint("google/u", len(m.who))
+				who.Subject = fmt.Sprint("google/u", len(m.lastSignIns))
 			}
 			m.signIn(email, who)
 		}
@@ -45,14 +45,14 @@ func TestPagedReviewAgreesWithEachUsersOwnAnswer(t *testing.T) {
 	t.Parallel()
 	const all = "allow: [{authenticated: true}]"
 	forbid := func(test string) string {
-		return reviewed(all, "forbid (principal is User, action, resource) when { principal has email && "+test+" };")
+		return billingConfig(all, "forbid (principal is User, action, resource) when { principal has email && "+test+" };")
 	}
 	for name, yaml := range map[string]string{
-		"groups":    reviewed("allow: [{groups: [okta/eng]}], deny: [{groups: [okta/finance]}]", ""),
-		"domains":   reviewed("allow: [{domains: [example.org]}]", ""),
-		"emails":    reviewed(all+", deny: [{emails: [u1@example.com, u5@example.com]}]", ""),
-		"users":     reviewed(all+", deny: [{users: [okta/u1, okta/u7]}]", ""),
-		"temporary": reviewed("allow: [{groups: [temporary/fire, temporary/root, okta/finance]}]", ""),
+		"groups":    billingConfig("allow: [{groups: [okta/eng]}], deny: [{groups: [okta/finance]}]", ""),
+		"domains":   billingConfig("allow: [{domains: [example.org]}]", ""),
+		"emails":    billingConfig(all+", deny: [{emails: [u1@example.com, u5@example.com]}]", ""),
+		"users":     billingConfig(all+", deny: [{users: [okta/u1, okta/u7]}]", ""),
+		"temporary": billingConfig("allow: [{groups: [temporary/fire, temporary/root, okta/finance]}]", ""),
 		"subject":   forbid(`principal == User::"okta/u1"`),
 		"equality":  forbid(`"u1@example.com" == principal.email`),
 		"set":       forbid(`["u1@example.com", "u5@example.com"].contains(principal.email)`),
@@ -65,8 +65,8 @@ func TestPagedReviewAgreesWithEachUsersOwnAnswer(t *testing.T) {
 			m.signInVariedUsers()
 
 			var want, got []string
-			for _, last := range m.who {
-				own := m.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing", User: last.Identity.Subject}).Access[0]
+			for _, last := range m.lastSignIns {
+				own := m.listAccess(t, &iapmeshv1.ListAccessRequest{Route: "billing", User: last.Identity.Subject}).Access[0]
 				if own.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO {
 					want = append(want, own.Subject+" "+access.Why(own))
 				} else if strings.Contains(own.Reason, "; they ") {
@@ -76,7 +76,7 @@ func TestPagedReviewAgreesWithEachUsersOwnAnswer(t *testing.T) {
 
 			req := &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 4}
 			for more := true; more; more = req.PageToken != "" {
-				resp := m.ask(t, req)
+				resp := m.listAccess(t, req)
 				for _, row := range resp.Access {
 					got = append(got, row.Subject+" "+access.Why(row))
 				}
@@ -100,13 +100,13 @@ func TestPagedReviewAgreesWithEachUsersOwnAnswer(t *testing.T) {
 // The provider sends bob's groups as object IDs, so the deny cannot be checked for him, and fails closed.
 func TestReviewSeparatesUsersByTheFormatOfTheirGroups(t *testing.T) {
 	t.Parallel()
-	m := newMesh(t, reviewed("allow: [{authenticated: true}], deny: [{groups: [okta/finance]}]", ""))
+	m := newMesh(t, billingConfig("allow: [{authenticated: true}], deny: [{groups: [okta/finance]}]", ""))
 	m.signIn("ana@example.com", identity.Identity{Subject: "okta/ana"})
 	m.signIn("bob@example.com", identity.Identity{Subject: "okta/bob",
 		GroupsAmong: m.view.Config.Policy.GroupsAmong("okta", false, false, true)})
 
-	own := m.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing", User: "okta/bob"}).Access[0]
-	review := m.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing"})
+	own := m.listAccess(t, &iapmeshv1.ListAccessRequest{Route: "billing", User: "okta/bob"}).Access[0]
+	review := m.listAccess(t, &iapmeshv1.ListAccessRequest{Route: "billing"})
 	if own.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO || review.Allowed != 1 {
 		t.Errorf("bob's own answer = %v and the review allows %d users, want NO and 1", own.Answer, review.Allowed)
 	}
@@ -115,14 +115,14 @@ func TestReviewSeparatesUsersByTheFormatOfTheirGroups(t *testing.T) {
 // pagedLeader returns ten users per page. After the given number of pages it behaves like release 0.4,
 // which does not support paging.
 type pagedLeader struct {
-	*leader
+	*fakeLeader
 	pages int
 }
 
 func (l *pagedLeader) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
 	list, ok := req.(*iapmeshv1.ListAccessRequest)
 	if !ok {
-		return l.leader.Invoke(ctx, method, req, resp)
+		return l.fakeLeader.Invoke(ctx, method, req, resp)
 	}
 
 	small := &iapmeshv1.ListAccessRequest{OnlyUsers: true, Limit: 10, PageToken: list.PageToken}
@@ -131,18 +131,18 @@ func (l *pagedLeader) Invoke(ctx context.Context, method string, req, resp any, 
 		small.PageToken = ""
 		defer func() { resp.(*iapmeshv1.ListAccessResponse).NextPageToken = "" }()
 	}
-	return l.leader.Invoke(ctx, method, small, resp)
+	return l.fakeLeader.Invoke(ctx, method, small, resp)
 }
 
-func TestPreviewComparesAllUsersOrSaysThatSomeAreMissing(t *testing.T) {
+func TestPreviewComparesAllUsersOrReportsMissingOnes(t *testing.T) {
 	t.Parallel()
 	const allow = "allow: [{groups: [okta/eng]}]"
-	l := newLeader(t, reviewed(allow, ""))
+	l := newLeader(t, billingConfig(allow, ""))
 	for i := range 35 {
 		l.signIn(fmt.Sprintf("u%02d@example.com", i),
 			identity.Identity{Subject: fmt.Sprint("okta/u", i), Groups: []string{"okta/eng"}})
 	}
-	change := l.dryRun(t, reviewed(allow+", deny: [{users: [okta/u34]}]", ""))
+	change := l.dryRun(t, billingConfig(allow+", deny: [{users: [okta/u34]}]", ""))
 
 	for pages, want := range map[int]string{
 		4: "This change removes access to billing for 1 user",
@@ -165,14 +165,14 @@ func TestPreviewComparesAllUsersOrSaysThatSomeAreMissing(t *testing.T) {
 	}
 }
 
-func TestTooManyAccountsOfOneAddressGiveAWarning(t *testing.T) {
+func TestListAccessWarnsIfEmailHasTooManyAccounts(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, routes)
 	for i := range 101 {
 		m.signIn("ana@example.com", identity.Identity{Subject: fmt.Sprint("okta/u", i)})
 	}
 
-	resp := m.ask(t, &iapmeshv1.ListAccessRequest{User: "ana@example.com", Route: "menu"})
+	resp := m.listAccess(t, &iapmeshv1.ListAccessRequest{User: "ana@example.com", Route: "menu"})
 	if len(resp.Users) != 100 || !strings.Contains(fmt.Sprint(resp.Warnings), "100 of the 101") {
 		t.Errorf("ListAccess returned %d users with warnings %q, want 100 users and a warning about \"100 of the 101\"",
 			len(resp.Users), resp.Warnings)
@@ -182,12 +182,12 @@ func TestTooManyAccountsOfOneAddressGiveAWarning(t *testing.T) {
 func FuzzAccessPageToken(f *testing.F) {
 	m := newMesh(f, routes)
 	m.signInVariedUsers()
-	f.Add(m.ask(f, &iapmeshv1.ListAccessRequest{OnlyUsers: true, Limit: 1}).NextPageToken)
+	f.Add(m.listAccess(f, &iapmeshv1.ListAccessRequest{OnlyUsers: true, Limit: 1}).NextPageToken)
 	f.Add("not a token")
 
 	f.Fuzz(func(t *testing.T, token string) {
 		resp, err := m.server().ListAccess(t.Context(), &iapmeshv1.ListAccessRequest{OnlyUsers: true, PageToken: token})
-		if !fault.Is(err, fault.Invalid) && resp.GetCounted() != uint64(len(m.who)) {
+		if !fault.Is(err, fault.Invalid) && resp.GetCounted() != uint64(len(m.lastSignIns)) {
 			t.Errorf("ListAccess = %v, %v; want Invalid or all users counted", resp, err)
 		}
 	})

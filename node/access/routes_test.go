@@ -44,7 +44,7 @@ func TestRoutesShowWhichUpstreamsAreHealthy(t *testing.T) {
 	}
 }
 
-func TestAnUpstreamThatWasNeverTriedIsNotHealthy(t *testing.T) {
+func TestUntriedUpstreamIsNotReportedHealthy(t *testing.T) {
 	t.Parallel()
 	route := &resource.Route{Name: "shop",
 		Upstreams: []resource.Upstream{{URL: "http://10.0.0.7:8080/"}, {URL: "http://10.0.0.8:8080"}}}
@@ -65,7 +65,7 @@ func TestAnUpstreamThatWasNeverTriedIsNotHealthy(t *testing.T) {
 	}
 }
 
-func TestFleetFailsOnlyByItsLogins(t *testing.T) {
+func TestSSHFleetIsUnhealthyOnlyForLoginFailures(t *testing.T) {
 	t.Parallel()
 	route := &resource.Route{Name: "fleet", Upstreams: []resource.Upstream{
 		{Server: "a", URL: "ssh://10.0.0.7:22"}, {Server: "b", URL: "ssh://10.0.0.8:22"}}}

@@ -72,7 +72,7 @@ type axis struct {
 	values    []func(*policy.Request)
 }
 
-func each[T any](set func(*policy.Request, T), values ...T) (out []func(*policy.Request)) {
+func settersFor[T any](set func(*policy.Request, T), values ...T) (out []func(*policy.Request)) {
 	for _, v := range values {
 		out = append(out, func(r *policy.Request) { set(r, v) })
 	}
@@ -103,38 +103,38 @@ func axes() []axis {
 				"paths: [/sub/]", "paths: [=/a.json]"},
 			cedar: []string{`context.http.path like "/a*"`, `context.http.under.contains("/a/b")`, `context.http.path == "/c"`},
 			never: fits{"path: /a/": func(r *policy.Request) bool { return r.Path == "/a" || strings.HasPrefix(r.Path, "/a/") }},
-			values: each(func(r *policy.Request, p string) { r.Path = p }, "/", "/a", "/a/", "/a/x", "/a/b", "/a/b/x",
+			values: settersFor(func(r *policy.Request, p string) { r.Path = p }, "/", "/a", "/a/", "/a/x", "/a/b", "/a/b/x",
 				"/a/B", "/a/b.json", "/A", "/A/b", "/A/x", "/a.json", "/ab", "/c", "/c/x", "/x", "/sub/x")},
 		{protocols: "web",
 			rules:  []string{"methods: read", "methods: write", "methods: [DELETE]", "methods: [GET, PROPFIND]", "methods: [other]"},
 			cedar:  []string{`context.http.method == "PROPFIND"`},
 			never:  fits{"methods: write": func(r *policy.Request) bool { return r.Method != "GET" && r.Method != "HEAD" }},
-			values: each(func(r *policy.Request, m string) { r.Method = m }, "GET", "HEAD", "POST", "DELETE", "PROPFIND", "MOVE")},
+			values: settersFor(func(r *policy.Request, m string) { r.Method = m }, "GET", "HEAD", "POST", "DELETE", "PROPFIND", "MOVE")},
 		{protocols: "mcp",
 			rules: []string{"tools: [get]", `tools: ["get*"]`, `tools: ["*"]`, "tools: [get_all, drop]", `tools: ["x*", "o*"]`},
 			cedar: []string{`(context has tool && context.tool like "get_*")`},
 			never: fits{`tool: "get*"`: func(r *policy.Request) bool { return strings.HasPrefix(r.Operation.Tool, "get") }},
-			values: each(func(r *policy.Request, tool string) { r.Operation.Tool = tool }, "", "get", "get_all", "get_one",
+			values: settersFor(func(r *policy.Request, tool string) { r.Operation.Tool = tool }, "", "get", "get_all", "get_one",
 				"gets", "drop", "xa", "list")},
 		{protocols: "ssh",
 			rules:  []string{"accounts: [root]", `accounts: ["de*"]`, `accounts: ["*"]`, `accounts: ["(own)", dev]`, `accounts: ["a*"]`},
 			cedar:  []string{`(context has account && context.account == "root")`},
 			never:  fits{`account: "de*"`: func(r *policy.Request) bool { return strings.HasPrefix(r.Operation.Account, "de") }},
-			values: each(func(r *policy.Request, a string) { r.Operation.Account = a }, "deploy", "dev", "root", "ana")},
+			values: settersFor(func(r *policy.Request, a string) { r.Operation.Account = a }, "deploy", "dev", "root", "ana")},
 		{protocols: "ssh",
 			rules: []string{"servers: [web-1]", `servers: ["web*"]`, `servers: ["a*", "x*"]`, `servers: [db, "web-*"]`},
 			never: fits{`server: "web*"`: func(r *policy.Request) bool { return strings.HasPrefix(r.Host, "web") }},
-			values: each(func(r *policy.Request, s string) { r.Host = s + ".app.example.com" }, "web-1", "web-2", "web",
+			values: settersFor(func(r *policy.Request, s string) { r.Host = s + ".app.example.com" }, "web-1", "web-2", "web",
 				"a1", "db", "mail")},
 		{rules: []string{"ips: [10.0.0.0/8]", "ips: [10.0.0.0/9]", "ips: [10.128.0.0/9, 192.0.2.0/24]", "ips: [0.0.0.0/0]",
 			"ips: [10.1.2.3]"},
 			cedar: []string{`context.session.ip.isInRange(ip("10.1.0.0/16"))`},
 			never: fits{"ip: 10.1.2.3": func(r *policy.Request) bool { return r.SourceIP.String() == "10.1.2.3" }},
-			values: each(func(r *policy.Request, ip string) { r.SourceIP = netip.MustParseAddr(ip) }, "10.0.0.9", "10.1.2.3",
+			values: settersFor(func(r *policy.Request, ip string) { r.SourceIP = netip.MustParseAddr(ip) }, "10.0.0.9", "10.1.2.3",
 				"10.1.9.9", "10.200.0.1", "192.0.2.7", "198.51.100.1", "2001:db8::7")},
 		{rules: []string{"hours: office", "hours: paris", "hours: boston", "until: 2027-02-01", "until: 2027-06-01"},
 			cedar: []string{`context.time.active.contains("paris")`, `context.time.now > datetime("2027-03-01")`},
-			values: each(func(r *policy.Request, at string) { r.Now, _ = time.Parse(time.RFC3339, at) },
+			values: settersFor(func(r *policy.Request, at string) { r.Now, _ = time.Parse(time.RFC3339, at) },
 				"2026-12-01T10:00:00Z", "2026-12-01T19:30:00Z", "2026-12-05T03:00:00Z", "2027-03-16T10:00:00Z",
 				"2027-03-16T18:30:00Z", "2027-03-16T19:30:00Z", "2027-07-06T10:00:00Z", "2027-07-06T18:30:00Z",
 				"2027-07-06T23:00:00Z", "2028-03-14T18:30:00Z", "2028-03-14T19:30:00Z")},
@@ -147,7 +147,7 @@ func axes() []axis {
 				mfaAgo(2 * time.Hour)}},
 		{allowOnly: true, rules: []string{"acr: phr", "acr: [mid, phr]"},
 			cedar: []string{`context.session.acr.contains("mid")`, `context.session.acr.contains("phr")`},
-			values: each(func(r *policy.Request, acr []string) {
+			values: settersFor(func(r *policy.Request, acr []string) {
 				forUsers(func(who *identity.Identity, _ *policy.Request) { who.ACR = acr })(r)
 			}, nil, []string{"phr"}, []string{"mid"}, []string{"mid", "phr"})},
 		{allowOnly: true, rules: []string{"devices: laptops"}, cedar: []string{`context.session.devices.contains("laptops")`},
@@ -250,7 +250,7 @@ func (u *universe) yaml(rs ruleSet) string {
 }
 
 // baseRequest returns the caller's default request, which the axes then vary.
-func (u *universe) first(who identity.Identity) policy.Request {
+func (u *universe) baseRequest(who identity.Identity) policy.Request {
 	r := policy.Request{Principal: who, Anonymous: who.Subject == "", Route: "app", Host: "app.example.com", Path: "/",
 		Method: "GET", SourceIP: netip.MustParseAddr("198.51.100.1"), Region: "eu", Now: now}
 	switch u.protocol {
@@ -265,7 +265,7 @@ func (u *universe) first(who identity.Identity) policy.Request {
 
 // requests returns the caller's requests for every combination of axis values.
 func (u *universe) requests(who identity.Identity) []policy.Request {
-	all := []policy.Request{u.first(who)}
+	all := []policy.Request{u.baseRequest(who)}
 	for _, a := range u.axes {
 		var next []policy.Request
 		for _, r := range all {
@@ -292,7 +292,7 @@ func forEachSeed(t *testing.T, f func(u *universe, seed uint64)) {
 	}
 }
 
-func TestNeverFindsWhatBruteForceFinds(t *testing.T) {
+func TestNeverSearchAgreesWithBruteForce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -355,7 +355,7 @@ func TestNeverFindsWhatBruteForceFinds(t *testing.T) {
 	}
 }
 
-func TestCompareFindsWhatBruteForceFinds(t *testing.T) {
+func TestCompareAgreesWithBruteForce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -376,7 +376,7 @@ func TestCompareFindsWhatBruteForceFinds(t *testing.T) {
 		before, after := compileMesh(t, u.yaml(old)), compileMesh(t, u.yaml(next))
 
 		for _, who := range callers {
-			first, found := u.first(who), map[[2]bool]bool{}
+			first, found := u.baseRequest(who), map[[2]bool]bool{}
 			answers := func(r policy.Request) [2]bool { return [2]bool{allowedAtApp(before, r), allowedAtApp(after, r)} }
 			loss, gain := policy.Compare(first, before.Policy.Slice(&first), after.Policy.Slice(&first),
 				func(r *policy.Request) bool {

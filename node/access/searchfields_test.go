@@ -73,7 +73,7 @@ var narrowAttributes = map[string]narrowRule{
 // The search must support every rule field and every attribute of the Cedar schema. Otherwise a `never`
 // test passes although a rule violates it, diff shows no gain, and apply misses that a wider rule makes a
 // condition ineffective.
-func TestSearchKnowsEveryFieldAndAttribute(t *testing.T) {
+func TestSearchSupportsEveryFieldAndAttribute(t *testing.T) {
 	t.Parallel()
 	const fields = `sensitivity: 2, tags: {page: /tagged}`
 

@@ -19,7 +19,7 @@ const (
 	withAdminJob = withJob + "  admin_only: true\n"
 )
 
-func TestPreviewOfAdminOnlyRules(t *testing.T) {
+func TestPreviewAccountsForAdminOnlyTokenRules(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		before, after     string
@@ -31,7 +31,7 @@ func TestPreviewOfAdminOnlyRules(t *testing.T) {
 		"admin_only is removed": {before: withAdminJob, after: withJob, gains: true},
 		"a key remains":         {before: withJob, after: withAdminJob, key: true},
 	} {
-		l := company(t, tc.before)
+		l := leaderWithStaff(t, tc.before)
 		if tc.key {
 			secret := must.Get(keyring.GenerateKey([32]byte{1}, rand.Reader))
 			key := must.Get(keyring.IssueKey(keyring.KeyRequest{PublicKey: secret.PublicKey(), Service: "job", Now: now}))
@@ -45,7 +45,7 @@ func TestPreviewOfAdminOnlyRules(t *testing.T) {
 	}
 }
 
-func TestExplainKnowsAdminOnlyRules(t *testing.T) {
+func TestExplainAccountsForAdminOnlyTokenRules(t *testing.T) {
 	t.Parallel()
 	for key, want := range map[string]access.Result{"": access.Different, "key-id": access.Same} {
 		l := newLeader(t, withAdminJob)

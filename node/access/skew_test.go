@@ -31,7 +31,7 @@ func openBillingToEngineers(stored []*iapmeshv1.Resource) *iapmeshv1.ApplyRespon
 	return out
 }
 
-func TestResourcesOfNewerMesh(t *testing.T) {
+func TestClientToleratesResourcesFromNewerRelease(t *testing.T) {
 	t.Parallel()
 	const (
 		// The expected prefix of Route.Who for billing, depending on how much can still be proven.
@@ -60,7 +60,7 @@ func TestResourcesOfNewerMesh(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			l := company(t, routes)
+			l := leaderWithStaff(t, routes)
 			l.log.records = []audit.Record{l.allowed()}
 			l.resources.Resources = append(l.resources.Resources, &iapmeshv1.Resource{Kind: tc.kind, Name: "new",
 				Spec: fmt.Appendf(nil, `{"kind":%q,"name":"new",%s}`, tc.kind, tc.fields)})

@@ -30,7 +30,7 @@ ca: |
 `
 
 // billingRequiring returns the routes configuration with extra conditions in the first rule of billing.
-func demanding(keys string) string {
+func billingRequiring(keys string) string {
 	return strings.NewReplacer("[okta/finance]}", "[okta/finance], "+keys+"}",
 		"name: mesh\n", "name: mesh\ndevice_url: https://device.example.com\n").Replace(routes) + laptops
 }
@@ -42,23 +42,23 @@ func anaOnHerLaptop() identity.Identity {
 
 func onLaptop(r *audit.Record) { r.Detail = anaOnHerLaptop().SignInDetail() }
 
-func TestExplainWithAClassAndADevice(t *testing.T) {
+func TestExplainShowsACRAndDeviceConditions(t *testing.T) {
 	t.Parallel()
-	mesh := demanding("acr: phr, devices: laptops")
+	mesh := billingRequiring("acr: phr, devices: laptops")
 	record := newLeader(t, mesh).allowed
-	finance, signInOnLaptop := groups(6*time.Hour, "okta/finance"), groups(6*time.Hour, "okta/finance")
+	finance, signInOnLaptop := groupsRecord(6*time.Hour, "okta/finance"), groupsRecord(6*time.Hour, "okta/finance")
 	onLaptop(&signInOnLaptop)
 
 	for name, tc := range map[string]struct {
-		records []audit.Record
-		says    []string
+		records   []audit.Record
+		wantTexts []string
 	}{
-		"allowed": {records: []audit.Record{finance, record(onLaptop)}, says: []string{`"had":"phr","met":true`,
+		"allowed": {records: []audit.Record{finance, record(onLaptop)}, wantTexts: []string{`"had":"phr","met":true`,
 			`"had":"laptops/C02XK1","met":true`, `"laptops/C02XK1, serial number 1f"`, `"ACR"`, "still be allowed now"}},
 		"refused": {records: []audit.Record{finance, record(refused("default deny"))},
-			says: []string{`"had":"no acr"`, `"had":"no managed device"`, "Now it would be allowed"}},
+			wantTexts: []string{`"had":"no acr"`, `"had":"no managed device"`, "Now it would be allowed"}},
 		"a token without what its sign-in has": {records: []audit.Record{signInOnLaptop, record(refused("default deny"))},
-			says: []string{`"had":"no acr"`, `"had":"no managed device"`}},
+			wantTexts: []string{`"had":"no acr"`, `"had":"no managed device"`}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -72,7 +72,7 @@ func TestExplainWithAClassAndADevice(t *testing.T) {
 			}
 
 			all, _ := json.Marshal(e)
-			for _, want := range tc.says {
+			for _, want := range tc.wantTexts {
 				if e.Again.Result != access.Same || !strings.Contains(string(all), want) {
 					t.Errorf("want the same decision and the text %s, got explanation %s", want, all)
 				}
@@ -81,7 +81,7 @@ func TestExplainWithAClassAndADevice(t *testing.T) {
 	}
 }
 
-func TestExplainSaysWhenAStepUpHelps(t *testing.T) {
+func TestExplainAdvisesStepUpOnlyIfItHelps(t *testing.T) {
 	t.Parallel()
 	const again = "Step-up authentication would allow it. They must sign in again "
 	for keys, want := range map[string]string{
@@ -91,8 +91,8 @@ func TestExplainSaysWhenAStepUpHelps(t *testing.T) {
 			"with the acr a; or on a device managed by laptops.",
 		"devices: laptops, ips: [10.0.0.1]": "",
 	} {
-		l := newLeader(t, demanding(keys))
-		l.log.records = []audit.Record{groups(6*time.Hour, "okta/finance"), l.allowed(refused("default deny"))}
+		l := newLeader(t, billingRequiring(keys))
+		l.log.records = []audit.Record{groupsRecord(6*time.Hour, "okta/finance"), l.allowed(refused("default deny"))}
 		e, err := l.client().Explain(t.Context(), requestID)
 		if err != nil {
 			t.Fatal(err)
@@ -105,15 +105,15 @@ func TestExplainSaysWhenAStepUpHelps(t *testing.T) {
 	}
 }
 
-func TestAccessDependsOnTheClassAndTheDevice(t *testing.T) {
+func TestListAccessDependsOnACRAndDevice(t *testing.T) {
 	t.Parallel()
-	m := newMesh(t, demanding("acr: phr, devices: laptops"))
+	m := newMesh(t, billingRequiring("acr: phr, devices: laptops"))
 	m.signIn("ana@example.com", anaOnHerLaptop())
 	m.signIn("bob@example.com", identity.Identity{Subject: "okta/bob", Groups: []string{"okta/finance"}})
 
-	resp := m.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing"})
+	resp := m.listAccess(t, &iapmeshv1.ListAccessRequest{Route: "billing"})
 	const depends = "billing: depends billing#0 with a sign-in of the class phr and on a device of laptops"
-	if diff := cmp.Diff([]string{depends, depends + "!"}, text(resp)); diff != "" {
+	if diff := cmp.Diff([]string{depends, depends + "!"}, formatAccess(resp)); diff != "" {
 		t.Error(diff)
 	}
 
@@ -123,7 +123,7 @@ func TestAccessDependsOnTheClassAndTheDevice(t *testing.T) {
 	}
 }
 
-func TestPreviewOfClassesAndDevices(t *testing.T) {
+func TestPreviewReportsChangesToACRAndDeviceConditions(t *testing.T) {
 	t.Parallel()
 	const ana = "billing: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/"
 	for name, tc := range map[string]struct {
@@ -138,10 +138,10 @@ func TestPreviewOfClassesAndDevices(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			l := newLeader(t, demanding(tc.before))
+			l := newLeader(t, billingRequiring(tc.before))
 			l.signIn("ana@example.com", anaOnHerLaptop())
 
-			p, err := l.client().Preview(t.Context(), l.dryRun(t, demanding(tc.after)), 0)
+			p, err := l.client().Preview(t.Context(), l.dryRun(t, billingRequiring(tc.after)), 0)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -152,22 +152,22 @@ func TestPreviewOfClassesAndDevices(t *testing.T) {
 	}
 }
 
-func TestPreviewCountsTheRecordedRequestsWithoutADevice(t *testing.T) {
+func TestPreviewCountsRecordedRequestsWithoutDevice(t *testing.T) {
 	t.Parallel()
-	l := newLeader(t, demanding(""))
+	l := newLeader(t, billingRequiring(""))
 	l.signIn("ana@example.com", anaOnHerLaptop())
 	l.log.records = []audit.Record{l.allowed(onLaptop), l.allowed(), l.allowed(onLaptop)}
 
-	p, err := l.client().Preview(t.Context(), l.dryRun(t, demanding("devices: laptops")), 10)
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, billingRequiring("devices: laptops")), 10)
 	if err != nil || len(p.Losses) != 1 || p.Losses[0].Users[0].Requests != 1 {
 		t.Errorf("Preview: error %v, result %+v; want one loss that affects 1 recorded request", err, p)
 	}
 }
 
-func TestPreviewNamesAChangedDeviceAuthority(t *testing.T) {
+func TestPreviewNamesChangedDeviceAuthority(t *testing.T) {
 	t.Parallel()
-	l := company(t, demanding("devices: laptops"))
-	p, err := l.client().Preview(t.Context(), l.dryRun(t, demanding("devices: laptops")+"id: serial\n"), 0)
+	l := leaderWithStaff(t, billingRequiring("devices: laptops"))
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, billingRequiring("devices: laptops")+"id: serial\n"), 0)
 	if err != nil || !slices.Equal(p.Unjudged, []string{"id of DeviceAuthority/laptops"}) {
 		t.Errorf("Preview: error %v, result %+v; want the id of DeviceAuthority/laptops listed as not evaluated", err, p)
 	}

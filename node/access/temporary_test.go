@@ -24,9 +24,9 @@ const onRequest = settings + `---
 `
 
 // withMember returns a leader at which eve is a member of temporary/root for the next hour.
-func withMember(t *testing.T) *leader {
+func withMember(t *testing.T) *fakeLeader {
 	t.Helper()
-	l := company(t, onRequest)
+	l := leaderWithStaff(t, onRequest)
 	view, err := state.Build([]store.Entry{state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: "1", Group: "root", Epoch: 1,
 		Requester: &iapmeshv1.AccessPerson{Subject: "okta/eve"}, EndsAt: state.Stamp(now.Add(time.Hour)),
 		State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED})}, l.view.Revision)
@@ -38,7 +38,7 @@ func withMember(t *testing.T) *leader {
 	return l
 }
 
-func TestAccessKnowsMemberships(t *testing.T) {
+func TestListAccessIncludesTemporaryMemberships(t *testing.T) {
 	t.Parallel()
 	l := withMember(t)
 	const member, no = "billing: depends billing#0 until 2026-11-24T10:00:00Z",
@@ -51,13 +51,13 @@ func TestAccessKnowsMemberships(t *testing.T) {
 		{User: "okta/ana"}:                   no + "!",
 		{Groups: []string{"temporary/root"}}: "billing: yes billing#0",
 	} {
-		if resp := l.ask(t, req); !slices.Equal(text(resp), []string{want}) || len(resp.Warnings) > 0 {
-			t.Errorf("ListAccess(%v) = %q with warnings %q, want %q and no warnings", req, text(resp), resp.Warnings, want)
+		if resp := l.listAccess(t, req); !slices.Equal(formatAccess(resp), []string{want}) || len(resp.Warnings) > 0 {
+			t.Errorf("ListAccess(%v) = %q with warnings %q, want %q and no warnings", req, formatAccess(resp), resp.Warnings, want)
 		}
 	}
 }
 
-func TestExplainKnowsMemberships(t *testing.T) {
+func TestExplainIncludesTemporaryMemberships(t *testing.T) {
 	t.Parallel()
 	const id = "0123456789abcdef0123456789abcdef"
 	step := func(action, by string) audit.Record {
@@ -71,18 +71,18 @@ func TestExplainKnowsMemberships(t *testing.T) {
 		r.Detail = map[string]string{"temporary_groups": "temporary/root", "access_requests": id}
 	})
 
-	for record, says := range map[*audit.Record][]string{
+	for record, wantTexts := range map[*audit.Record][]string{
 		&member: {"was allowed to access billing: in the group temporary/root", "Now it would be refused",
 			"approved by bob@example.com until 2026-11-24T08:30:00Z", "the disk is full"},
 		new(l.allowed(refused("default deny"))): {"They can request temporary/root"},
 	} {
-		l.log.records = []audit.Record{groups(6*time.Hour, "okta/eng"), step("access.request", "ana@example.com"),
+		l.log.records = []audit.Record{groupsRecord(6*time.Hour, "okta/eng"), step("access.request", "ana@example.com"),
 			step("access.approve", "bob@example.com"), *record}
 		e, err := l.client().Explain(t.Context(), requestID)
 		all, _ := json.Marshal(e)
 		if err != nil || e.Again.Result != access.Same ||
-			slices.ContainsFunc(says, func(text string) bool { return !strings.Contains(string(all), text) }) {
-			t.Errorf("want the same decision and the texts %q, got explanation %s, error %v", says, all, err)
+			slices.ContainsFunc(wantTexts, func(text string) bool { return !strings.Contains(string(all), text) }) {
+			t.Errorf("want the same decision and the texts %q, got explanation %s, error %v", wantTexts, all, err)
 		}
 	}
 
@@ -90,7 +90,7 @@ func TestExplainKnowsMemberships(t *testing.T) {
 	delete(first.Detail, "until")
 	second.Detail["first_approver"] = "cem@example.com"
 	for _, approvals := range [][]audit.Record{{first, second}, {second, first}} {
-		l.log.records = append(approvals, groups(6*time.Hour, "okta/eng"), member)
+		l.log.records = append(approvals, groupsRecord(6*time.Hour, "okta/eng"), member)
 		e, err := l.client().Explain(t.Context(), requestID)
 		if all, _ := json.Marshal(e); !strings.Contains(string(all), "by cem@example.com and bob@example.com until 2026") {
 			t.Errorf("explanation with two approvers = %s (error %v), want both approvers named", all, err)
@@ -102,7 +102,7 @@ func TestExplainKnowsMemberships(t *testing.T) {
 	}
 }
 
-func TestDiffKnowsMemberships(t *testing.T) {
+func TestPreviewIncludesTemporaryMemberships(t *testing.T) {
 	t.Parallel()
 	l := withMember(t)
 	after := strings.NewReplacer("[temporary/root]", "[okta/nobody]", "approvers: [okta/finance]", "approvers: [okta/eng]").Replace(onRequest)
@@ -118,10 +118,10 @@ func TestDiffKnowsMemberships(t *testing.T) {
 	}
 }
 
-func TestATemporaryGroupCountsOnlyForItsRequesters(t *testing.T) {
+func TestTemporaryGroupAppliesOnlyToRequesters(t *testing.T) {
 	t.Parallel()
 	l := withMember(t)
-	resp := l.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/finance", "temporary/root"}})
+	resp := l.listAccess(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/finance", "temporary/root"}})
 	if resp.Access[0].Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO || !slices.Equal(resp.Warnings,
 		[]string{"temporary/root is inactive: the user is not in any of its requester groups (okta/eng, okta/auditors)"}) {
 		t.Errorf("ListAccess = %v, want no access and a warning that temporary/root is inactive", resp)
@@ -139,9 +139,9 @@ func TestATemporaryGroupCountsOnlyForItsRequesters(t *testing.T) {
 	}
 }
 
-func TestATemporaryGroupIsNotWhatTheProviderSaid(t *testing.T) {
+func TestSignInTextListsTemporaryGroupsSeparately(t *testing.T) {
 	t.Parallel()
-	got := access.SignInText(withMember(t).ask(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Users[0])
+	got := access.SignInText(withMember(t).listAccess(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Users[0])
 	if !strings.HasSuffix(got, ": okta/eng. Through an access request, they are currently in temporary/root.") {
 		t.Errorf("SignInText = %q, want temporary/root listed separately from the provider's groups", got)
 	}

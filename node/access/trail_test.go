@@ -24,9 +24,9 @@ func stepAt(minute int, action string, detail ...string) audit.Record {
 	return r
 }
 
-func TestATrailHasAllThatAMemberDid(t *testing.T) {
+func TestTrailIncludesAllActivityDuringMembership(t *testing.T) {
 	t.Parallel()
-	l := company(t, onRequest)
+	l := leaderWithStaff(t, onRequest)
 	l.log.records = []audit.Record{stepAt(-5, "access.request"), stepAt(-2, "access.approve"), // the first of two approvals
 		stepAt(0, "access.approve", "until", "2026-11-24T10:00:00Z"), stepAt(30, "access.withdraw")}
 	trail, err := l.client().Trail(t.Context(), membership[:audit.ShortID])
@@ -35,7 +35,7 @@ func TestATrailHasAllThatAMemberDid(t *testing.T) {
 	}
 
 	var found []access.Record
-	did := func(minute int, what, request string, detail map[string]string) *access.Record {
+	addRecord := func(minute int, what, request string, detail map[string]string) *access.Record {
 		r := audit.Record{Kind: audit.KindDecision, Time: now.Add(time.Duration(minute)*time.Minute + time.Second),
 			Reason: what, RequestID: request, Actor: audit.Actor{Subject: "okta/eve"}, Detail: detail}
 		if detail[audit.DetailEvent] != "" {
@@ -47,14 +47,14 @@ func TestATrailHasAllThatAMemberDid(t *testing.T) {
 
 	member := map[string]string{"access_requests": "other " + membership}
 	command := map[string]string{audit.DetailEvent: "command"}
-	did(-9, "before", "old", nil)
-	did(-1, "at a proxy whose clock is behind", "a", member)
-	did(5, "in an older connection", "old", command)
-	did(6, "the bytes of a terminal", "a", map[string]string{audit.DetailEvent: audit.EventOutput})
-	did(7, "by an account with the subject as its address", "b", nil).Actor = audit.Actor{Subject: "x/y", Email: "okta/eve"}
-	did(40, "in a region that is cut off", "c", member)
-	did(41, "in a connection there", "c", command)
-	did(42, "afterwards", "old", command)
+	addRecord(-9, "before", "old", nil)
+	addRecord(-1, "at a proxy whose clock is behind", "a", member)
+	addRecord(5, "in an older connection", "old", command)
+	addRecord(6, "the bytes of a terminal", "a", map[string]string{audit.DetailEvent: audit.EventOutput})
+	addRecord(7, "by an account with the subject as its address", "b", nil).Actor = audit.Actor{Subject: "x/y", Email: "okta/eve"}
+	addRecord(40, "in a region that is cut off", "c", member)
+	addRecord(41, "in a connection there", "c", command)
+	addRecord(42, "afterwards", "old", command)
 
 	var got []string
 	for _, r := range trail.Select(found) {
@@ -78,9 +78,9 @@ func TestATrailHasAllThatAMemberDid(t *testing.T) {
 	}
 }
 
-func TestATrailIsNotGuessed(t *testing.T) {
+func TestTrailRequiresUniqueMembershipID(t *testing.T) {
 	t.Parallel()
-	l := company(t, onRequest)
+	l := leaderWithStaff(t, onRequest)
 	twin := stepAt(0, "access.request")
 	twin.RequestID = membership[:10] + "ffff"
 	l.log.records = []audit.Record{stepAt(0, "access.request"), stepAt(1, "access.refuse"), twin}
@@ -101,7 +101,7 @@ func TestATrailIsNotGuessed(t *testing.T) {
 
 func TestTrailIgnoresCaseAndExplainsGroupNames(t *testing.T) {
 	t.Parallel()
-	l := company(t, onRequest)
+	l := leaderWithStaff(t, onRequest)
 	l.log.records = []audit.Record{stepAt(0, "access.request")}
 
 	if trail, err := l.client().Trail(t.Context(), strings.ToUpper(membership)); err != nil || trail.ID != membership {

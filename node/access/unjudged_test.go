@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 )
 
-func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
+func TestPreviewNamesChangesThatItCannotEvaluate(t *testing.T) {
 	t.Parallel()
 	const before = routes + "---\nkind: Service\nname: ci\n" +
 		"tokens: [{issuer: 'https://ci.example.com', claims: {repository: acme/shop}}]\n"
@@ -28,7 +28,7 @@ func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
 	} {
 		t.Run(want, func(t *testing.T) {
 			t.Parallel()
-			l := company(t, before)
+			l := leaderWithStaff(t, before)
 			p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(before, change[0], change[1], 1)), 0)
 			if err != nil {
 				t.Fatal(err)
@@ -45,7 +45,7 @@ func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
 func TestHeadlineIncludesLeadersFindings(t *testing.T) {
 	t.Parallel()
 	const host = "sign_in_host: auth.example.com"
-	l := company(t, routes)
+	l := leaderWithStaff(t, routes)
 	dryRun := l.dryRun(t, strings.Replace(routes, host,
 		host+"\nconsole: {hosts: [console.example.com], owners: [okta/finance], command_line: true}", 1))
 	dryRun.Findings = finding.List{{Code: diag.FindingAdminRole}, {Code: diag.FindingKeyStranded}}

@@ -21,14 +21,14 @@ func daysAgo(days int) *timestamppb.Timestamp {
 
 // usageFixture has a proxy and two aggregators with about a year of records. User ana last opened billing 3
 // days ago, bob 40 days ago, and cem never.
-type usedMesh struct {
+type usageFixture struct {
 	resp    *iapmeshv1.ListAccessResponse
 	nodes   []*iapmeshv1.NodeStatus
 	answers map[string]*iapmeshv1.ListLastOpenedResponse
 	errs    map[string]error
 }
 
-func newUsedMesh() *usedMesh {
+func newUsageFixture() *usageFixture {
 	node := func(name string, role iapmeshv1.Role) *iapmeshv1.NodeStatus {
 		return &iapmeshv1.NodeStatus{Live: true, Node: &iapmeshv1.Node{Name: name, Roles: []iapmeshv1.Role{role},
 			State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}}
@@ -37,7 +37,7 @@ func newUsedMesh() *usedMesh {
 		return &iapmeshv1.LastOpened{Subject: subject, Route: route, At: daysAgo(days)}
 	}
 
-	m := &usedMesh{resp: &iapmeshv1.ListAccessResponse{At: daysAgo(0)}, errs: map[string]error{},
+	m := &usageFixture{resp: &iapmeshv1.ListAccessResponse{At: daysAgo(0)}, errs: map[string]error{},
 		nodes: []*iapmeshv1.NodeStatus{node("agg-1", iapmeshv1.Role_ROLE_AGGREGATOR),
 			node("agg-2", iapmeshv1.Role_ROLE_AGGREGATOR), node("px-1", iapmeshv1.Role_ROLE_PROXY)},
 		answers: map[string]*iapmeshv1.ListLastOpenedResponse{
@@ -53,7 +53,7 @@ func newUsedMesh() *usedMesh {
 	return m
 }
 
-func (m *usedMesh) addUsage(ctx context.Context) {
+func (m *usageFixture) addUsage(ctx context.Context) {
 	access.AddUsage(ctx, m.resp, "billing", m.nodes, func(
 		_ context.Context, n *iapmeshv1.Node, _ *iapmeshv1.ListLastOpenedRequest,
 	) (*iapmeshv1.ListLastOpenedResponse, error) {
@@ -64,9 +64,9 @@ func (m *usedMesh) addUsage(ctx context.Context) {
 	})
 }
 
-func TestUsageIsTheNewestOfAllAggregators(t *testing.T) {
+func TestUsageTakesNewestTimeAcrossAggregators(t *testing.T) {
 	t.Parallel()
-	m := newUsedMesh()
+	m := newUsageFixture()
 	m.addUsage(t.Context())
 
 	for i, want := range []*timestamppb.Timestamp{daysAgo(3), daysAgo(40), nil} {
@@ -82,39 +82,39 @@ func TestUsageIsTheNewestOfAllAggregators(t *testing.T) {
 
 func TestAccessIsUnusedOnlyIfNoRecordCanBeMissing(t *testing.T) {
 	t.Parallel()
-	left := func(days int) func(*usedMesh) {
-		return func(m *usedMesh) {
+	left := func(days int) func(*usageFixture) {
+		return func(m *usageFixture) {
 			m.nodes[1].Node.State, m.nodes[1].Node.StateSince = iapmeshv1.NodeState_NODE_STATE_LEFT, daysAgo(days)
 		}
 	}
-	fails := func(code codes.Code, text string) func(*usedMesh) {
-		return func(m *usedMesh) { m.errs["agg-2"] = status.Error(code, text) }
+	fails := func(code codes.Code, text string) func(*usageFixture) {
+		return func(m *usageFixture) { m.errs["agg-2"] = status.Error(code, text) }
 	}
 
 	for name, c := range map[string]struct {
-		change     func(*usedMesh)
+		change     func(*usageFixture)
 		want, note string // want lists the Used values of ana, bob and cem
 	}{
-		"all is there":       {func(*usedMesh) {}, "YES NO NO", ""},
+		"all is there":       {func(*usageFixture) {}, "YES NO NO", ""},
 		"no answer":          {fails(codes.Unavailable, "refused"), "YES UNKNOWN UNKNOWN", "agg-2 are missing: refused"},
 		"no index":           {fails(codes.Aborted, "not converted"), "YES UNKNOWN UNKNOWN", "agg-2 has no index"},
 		"of 0.2":             {fails(codes.Unimplemented, "unknown service x"), "YES UNKNOWN UNKNOWN", "no index"},
 		"one left lately":    {left(29), "YES UNKNOWN UNKNOWN", "less than 30 days"},
 		"one left long ago":  {left(31), "YES NO NO", ""},
-		"a silent proxy":     {func(m *usedMesh) { m.nodes[2].Live = false }, "YES UNKNOWN UNKNOWN", "px-1"},
-		"no aggregator":      {func(m *usedMesh) { m.nodes = m.nodes[2:] }, "UNKNOWN UNKNOWN UNKNOWN", "no aggregator"},
-		"no leader":          {func(m *usedMesh) { m.nodes = nil }, "UNKNOWN UNKNOWN UNKNOWN", "no leader"},
-		"an empty log":       {func(m *usedMesh) { m.answers["agg-2"].Reset() }, "YES UNKNOWN UNKNOWN", "no records"},
-		"a member of groups": {func(m *usedMesh) { m.resp.Users[2].SignedInAt = nil }, "YES NO UNSPECIFIED", ""},
-		"a short log": {func(m *usedMesh) { m.answers["agg-2"].Since = daysAgo(29) },
+		"a silent proxy":     {func(m *usageFixture) { m.nodes[2].Live = false }, "YES UNKNOWN UNKNOWN", "px-1"},
+		"no aggregator":      {func(m *usageFixture) { m.nodes = m.nodes[2:] }, "UNKNOWN UNKNOWN UNKNOWN", "no aggregator"},
+		"no leader":          {func(m *usageFixture) { m.nodes = nil }, "UNKNOWN UNKNOWN UNKNOWN", "no leader"},
+		"an empty log":       {func(m *usageFixture) { m.answers["agg-2"].Reset() }, "YES UNKNOWN UNKNOWN", "no records"},
+		"a member of groups": {func(m *usageFixture) { m.resp.Users[2].SignedInAt = nil }, "YES NO UNSPECIFIED", ""},
+		"a short log": {func(m *usageFixture) { m.answers["agg-2"].Since = daysAgo(29) },
 			"YES UNKNOWN UNKNOWN", "less than 30 days"},
-		"records wait at a proxy": {func(m *usedMesh) { m.nodes[2].Report = &iapmeshv1.NodeReport{AuditLagMs: 1e6} },
+		"records wait at a proxy": {func(m *usageFixture) { m.nodes[2].Report = &iapmeshv1.NodeReport{AuditLagMs: 1e6} },
 			"YES UNKNOWN UNKNOWN", "px-1"},
-		"no sign-in is needed": {func(m *usedMesh) {
+		"no sign-in is needed": {func(m *usageFixture) {
 			m.resp.Access[2].Terms = termsOfPublicRoute(t)
 		}, "YES NO UNKNOWN", "sign-in is not required"},
 	} {
-		m := newUsedMesh()
+		m := newUsageFixture()
 		c.change(m)
 		m.addUsage(t.Context())
 
@@ -134,5 +134,5 @@ func termsOfPublicRoute(t *testing.T) []*iapmeshv1.AccessTerm {
 	t.Helper()
 	m := newMesh(t, settings+"---\nkind: Route\nname: docs\nhosts: [docs.example.com]\nallow: [{anyone: true}]\n"+
 		"upstreams: [{url: 'http://docs'}]")
-	return m.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/eng"}, Route: "docs"}).Access[0].Terms
+	return m.listAccess(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/eng"}, Route: "docs"}).Access[0].Terms
 }

@@ -23,7 +23,7 @@ func TestAccessReviewOmitsUsersWithoutUsername(t *testing.T) {
 	}
 
 	var got []string
-	for _, u := range m.ask(t, &iapmeshv1.ListAccessRequest{Route: "git"}).Users {
+	for _, u := range m.listAccess(t, &iapmeshv1.ListAccessRequest{Route: "git"}).Users {
 		got = append(got, u.Email)
 	}
 	if want := []string{"ana@example.com", "eve@example.com"}; !slices.Equal(got, want) {

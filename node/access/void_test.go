@@ -21,7 +21,7 @@ func voidWarnings(config *resource.Configuration) (texts []string) {
 	return texts
 }
 
-func TestVoidConditionIsNamedWithARemedyThatWorks(t *testing.T) {
+func TestIneffectiveConditionWarningHasWorkingRemedy(t *testing.T) {
 	t.Parallel()
 	const eng = "groups: [okta/eng]"
 	for _, tc := range []struct{ protocol, wide, narrow, want string }{
@@ -56,7 +56,7 @@ func TestVoidConditionIsNamedWithARemedyThatWorks(t *testing.T) {
 	}
 }
 
-func TestRemedyLeavesOtherRequestsAlone(t *testing.T) {
+func TestRemedyDoesNotAffectOtherRequests(t *testing.T) {
 	t.Parallel()
 	yaml := withApp("ssh", "allow: [{groups: [okta/eng]}, {groups: [okta/eng], accounts: [root], mfa: 15m}]")
 	_, remedy, _ := strings.Cut(voidWarnings(compileMesh(t, yaml))[0], "overrides every allow: ")
@@ -100,7 +100,7 @@ func TestEffectiveConditionsGetNoWarning(t *testing.T) {
 	}
 }
 
-func TestVoidConditionsFollowChanges(t *testing.T) {
+func TestIneffectiveConditionWarningsUpdateOnRecompile(t *testing.T) {
 	t.Parallel()
 	sound := withApp("web", "allow: [{groups: [okta/eng], mfa: 1h}]")
 	wide := `--- {kind: Policy, name: all, cedar: '@id("all") permit (principal in Group::"okta/eng", action, resource);'}` + "\n"
@@ -127,7 +127,7 @@ func TestVoidConditionsFollowChanges(t *testing.T) {
 	}
 }
 
-func TestNeverSaysWhatItHasNotProven(t *testing.T) {
+func TestNeverTestReportsUnprovenCases(t *testing.T) {
 	t.Parallel()
 	patterns := `context.http.path like "/a*x" && context.http.path like "/*b*y*"`
 	var many []string
@@ -156,7 +156,7 @@ func TestNeverSaysWhatItHasNotProven(t *testing.T) {
 	}
 }
 
-func TestLargeRoutesAreCheckedWithinTheBudget(t *testing.T) {
+func TestLargeRoutesAreCheckedWithinSearchBudget(t *testing.T) {
 	t.Parallel()
 	var paths, users []string
 	for i := range 300 {

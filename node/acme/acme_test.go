@@ -30,79 +30,79 @@ import (
 )
 
 // The CA sends its challenges to a follower, while the leader orders the certificates.
-func TestEveryNodeServesWhatTheLeaderObtains(t *testing.T) {
+func TestAllNodesServeCertificatesObtainedByLeader(t *testing.T) {
 	tier.Long(t)
 
 	t.Setenv("PEBBLE_VA_NOSLEEP", "1")
 	t.Setenv("PEBBLE_WFE_NONCEREJECT", "0")
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
-	asked := mesh.Follower()
-	asked.Stop()
-	asked.Configure(func(c *node.Config) {
+	challenged := mesh.Follower()
+	challenged.Stop()
+	challenged.Configure(func(c *node.Config) {
 		c.Listen.HTTP = nodetest.Addresses(t)()
 		c.TLS.Certificates = nil
 	})
-	asked.Start()
-	asked.AwaitReady()
+	challenged.Start()
+	challenged.AwaitReady()
 
 	stolen := mesh.AddNode("sa-east", "proxy")
-	names, nobody := startDNS(t), "127.0.0.1:1"
+	dnsServer, closedPort := startDNS(t), "127.0.0.1:1"
 
-	nowhere := startCA(t, names, nobody, nobody, time.Hour)
-	mesh.Apply(nowhere.settings("http.example.org"))
+	failingCA := startCA(t, dnsServer, closedPort, closedPort, time.Hour)
+	mesh.Apply(failingCA.settings("http.example.org"))
 	mesh.Eventually("the status warns that the CA cannot verify the host", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE && w.Subject == "http.example.org"
 		})
 	})
 
-	http := startCA(t, names, asked.Config().Listen.HTTP, nobody, time.Hour)
+	http := startCA(t, dnsServer, challenged.Config().Listen.HTTP, closedPort, time.Hour)
 	mesh.Apply(http.settings("http.example.org"))
 	mesh.Eventually("all nodes serve the certificate after HTTP-01", func() bool {
-		return http.issuedWhatAllServe(mesh, "http.example.org")
+		return http.servedByAllNodes(mesh, "http.example.org")
 	})
 	mesh.Eventually("a node without certificate files serves the ACME certificate", func() bool {
-		return fromCA(serves(asked, nodetest.EchoHost))
+		return fromCA(servedCertificate(challenged, nodetest.EchoHost))
 	})
-	if fromCA(serves(mesh.In("eu-west"), nodetest.EchoHost)) {
+	if fromCA(servedCertificate(mesh.In("eu-west"), nodetest.EchoHost)) {
 		t.Error("a node with a certificate file for the host serves the ACME certificate, want the file's certificate")
 	}
 
-	first := serves(asked, "http.example.org").SerialNumber
+	first := servedCertificate(challenged, "http.example.org").SerialNumber
 	mesh.RevokeNode(stolen.Config().Name)
 	_ = stolen.AwaitEnd()
 	mesh.Eventually("the mesh has replaced the certificate whose private key the revoked proxy held", func() bool {
-		return http.issuedWhatAllServe(mesh, "http.example.org") &&
-			serves(asked, "http.example.org").SerialNumber.Cmp(first) != 0
+		return http.servedByAllNodes(mesh, "http.example.org") &&
+			servedCertificate(challenged, "http.example.org").SerialNumber.Cmp(first) != 0
 	})
 
-	alpn := startCA(t, names, nobody, asked.Config().Listen.Proxy, 20*time.Second)
+	alpn := startCA(t, dnsServer, closedPort, challenged.Config().Listen.Proxy, 20*time.Second)
 	mesh.Apply(alpn.settings("alpn.example.org"))
 	mesh.Eventually("all nodes serve the certificate after TLS-ALPN-01", func() bool {
-		return alpn.issuedWhatAllServe(mesh, "alpn.example.org")
+		return alpn.servedByAllNodes(mesh, "alpn.example.org")
 	})
 
-	first = serves(asked, "alpn.example.org").SerialNumber
+	first = servedCertificate(challenged, "alpn.example.org").SerialNumber
 	var leader *nodetest.Region
 	mesh.Eventually("the node that receives the CA's challenges is not the leader", func() bool { // on a busy machine, it may have become the leader
-		if leader = mesh.Leader(); leader == asked {
+		if leader = mesh.Leader(); leader == challenged {
 			_, _ = mesh.TryTransferLeadership("")
 		}
-		return leader != asked
+		return leader != challenged
 	})
 	leader.Stop()
 	mesh.Eventually("the new leader has renewed the certificate", func() bool {
-		return alpn.issuedWhatAllServe(mesh, "alpn.example.org") &&
-			serves(asked, "alpn.example.org").SerialNumber.Cmp(first) != 0
+		return alpn.servedByAllNodes(mesh, "alpn.example.org") &&
+			servedCertificate(challenged, "alpn.example.org").SerialNumber.Cmp(first) != 0
 	})
 }
 
 // testCA is a Pebble ACME server.
-type authority struct{ *httptest.Server }
+type testCA struct{ *httptest.Server }
 
 // startCA starts a CA that resolves hosts with the DNS server at names, and validates challenges on the
 // ports of the http and https addresses.
-func startCA(t *testing.T, names, http, https string, life time.Duration) *authority {
+func startCA(t *testing.T, names, http, https string, life time.Duration) *testCA {
 	t.Helper()
 	return serveCA(t, newCA(t, names, http, https, life, nil))
 }
@@ -125,9 +125,9 @@ func newCA(t *testing.T, names, http, https string, life time.Duration, keys map
 	return front.Handler()
 }
 
-func serveCA(t *testing.T, ca http.Handler) *authority {
+func serveCA(t *testing.T, ca http.Handler) *testCA {
 	t.Helper()
-	a := &authority{httptest.NewTLSServer(ca)}
+	a := &testCA{httptest.NewTLSServer(ca)}
 	t.Cleanup(a.Close)
 	return a
 }
@@ -177,7 +177,7 @@ func serveDNS(t *testing.T, answer func(w dns.ResponseWriter, q, reply *dns.Msg)
 }
 
 // settings returns a mesh.yaml with one host, whose certificate comes from the CA.
-func (a *authority) settings(host string) string {
+func (a *testCA) settings(host string) string {
 	own := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: a.Certificate().Raw})
 	return fmt.Sprintf(`
 kind: Settings
@@ -198,13 +198,13 @@ redirect: https://www.example.org/
 }
 
 // servedByAllNodes reports whether all running nodes serve the same Pebble certificate for host.
-func (a *authority) issuedWhatAllServe(mesh *nodetest.Mesh, host string) bool {
+func (a *testCA) servedByAllNodes(mesh *nodetest.Mesh, host string) bool {
 	var first *x509.Certificate
 	for _, r := range mesh.Regions() {
 		if !r.Running() {
 			continue
 		}
-		shown := serves(r, host)
+		shown := servedCertificate(r, host)
 		if shown == nil || shown.VerifyHostname(host) != nil || first != nil && !shown.Equal(first) {
 			return false
 		}
@@ -218,7 +218,7 @@ func fromCA(c *x509.Certificate) bool {
 }
 
 // servedCertificate returns the certificate that a node presents for host, or nil if the handshake fails.
-func serves(r *nodetest.Region, host string) *x509.Certificate {
+func servedCertificate(r *nodetest.Region, host string) *x509.Certificate {
 	d := tls.Dialer{Config: &tls.Config{ServerName: host, InsecureSkipVerify: true}} // the caller inspects the certificate
 	c, err := d.DialContext(context.Background(), "tcp", r.Config().Listen.Proxy)
 	if err != nil {

@@ -45,11 +45,11 @@ func TestWildcardsAreVerifiedByDNS(t *testing.T) {
 			eu.Start()
 			eu.AwaitReady()
 
-			const nobody = "127.0.0.1:1"
-			ca := startCA(t, names, nobody, nobody, time.Hour)
+			const closedPort = "127.0.0.1:1"
+			ca := startCA(t, names, closedPort, closedPort, time.Hour)
 			mesh.Apply(ca.settings(`"*.apps.example.org"`))
 			mesh.Eventually("the node serves the wildcard certificate", func() bool {
-				return ca.issuedWhatAllServe(mesh, "any.apps.example.org")
+				return ca.servedByAllNodes(mesh, "any.apps.example.org")
 			})
 			mesh.Eventually("the challenge's TXT record has been removed", func() bool { return len(zone.texts("_acme-challenge.apps.example.org.")) == 0 })
 		})

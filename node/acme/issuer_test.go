@@ -29,13 +29,13 @@ func trustingCA(t *testing.T, keys map[string]string) http.Handler {
 	t.Setenv("PEBBLE_VA_NOSLEEP", "1")
 	t.Setenv("PEBBLE_VA_ALWAYS_VALID", "1")
 	t.Setenv("PEBBLE_WFE_NONCEREJECT", "0")
-	const nobody = "127.0.0.1:1"
-	return newCA(t, nobody, nobody, nobody, time.Hour, keys)
+	const closedPort = "127.0.0.1:1"
+	return newCA(t, closedPort, closedPort, closedPort, time.Hour, keys)
 }
 
 // failingOnce is a secret store whose first CatchUp call fails, as if there were no quorum.
 type failingOnce struct {
-	*secrets
+	*fakeSecretStore
 	failed atomic.Bool
 }
 
@@ -47,12 +47,12 @@ func (f *failingOnce) CatchUp(context.Context) error {
 }
 
 // Two test CAs stand in for Let's Encrypt and its staging CA. Only the production CA has an outage.
-func TestACertificateIsObtainedAfterAnOutage(t *testing.T) {
+func TestCertificateIsObtainedAfterCAOutage(t *testing.T) {
 	const outage = 12 // number of failing requests; each attempt makes several
-	var asked atomic.Int32
+	var requests atomic.Int32
 	working := trustingCA(t, nil)
 	ca := serveCA(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if asked.Add(1) <= outage {
+		if requests.Add(1) <= outage {
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
 		}
@@ -64,12 +64,12 @@ func TestACertificateIsObtainedAfterAnOutage(t *testing.T) {
 	defaults.CA, defaults.TestCA = ca.URL+"/dir", serveCA(t, trustingCA(t, nil)).URL+"/dir"
 	t.Cleanup(func() { defaults.CA, defaults.TestCA = production, staging })
 
-	files := &secrets{values: map[string][]byte{}, gone: func([]string) {}, settings: resource.ACME{
+	files := &fakeSecretStore{values: map[string][]byte{}, onDelete: func([]string) {}, settings: resource.ACME{
 		DirectoryURL: ca.URL + "/dir", Hosts: []string{"app.example.org"},
 		CA: string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Certificate().Raw}))}}
 	obtained := make(chan struct{})
 	m := acme.New(acme.Config{Leading: func() (store.Term, time.Time) { return 1, time.Time{} }, Views: files,
-		Opener: files, Writer: &failingOnce{secrets: files}, Logger: slog.New(slog.DiscardHandler),
+		Opener: files, Writer: &failingOnce{fakeSecretStore: files}, Logger: slog.New(slog.DiscardHandler),
 		Record: func(context.Context, string) { close(obtained) }})
 	m.SetShortestPause(time.Millisecond)
 
@@ -81,10 +81,10 @@ func TestACertificateIsObtainedAfterAnOutage(t *testing.T) {
 	select {
 	case <-obtained:
 	case <-ctx.Done():
-		t.Errorf("timed out without a certificate after %d requests to the CA", asked.Load())
+		t.Errorf("timed out without a certificate after %d requests to the CA", requests.Load())
 	}
-	if left := m.Warnings(); len(left) > 0 || asked.Load() <= outage {
-		t.Errorf("after %d requests, warnings = %v; want more than 12 requests and no warnings", asked.Load(), left)
+	if left := m.Warnings(); len(left) > 0 || requests.Load() <= outage {
+		t.Errorf("after %d requests, warnings = %v; want more than 12 requests and no warnings", requests.Load(), left)
 	}
 
 	stop()
@@ -100,7 +100,7 @@ func TestExternalAccountBinding(t *testing.T) {
 	ca := serveCA(t, trustingCA(t, map[string]string{"kid-1": key + "AQ"}))
 	mesh := nodetest.Start(t, "eu-west")
 
-	warns := func(text string) {
+	awaitWarning := func(text string) {
 		t.Helper()
 		mesh.Eventually("the status says "+text, func() bool {
 			return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
@@ -108,7 +108,7 @@ func TestExternalAccountBinding(t *testing.T) {
 			})
 		})
 	}
-	setsKey := func(value string) {
+	setHMACKey := func(value string) {
 		t.Helper()
 		err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			_, err := iapmeshv1.NewConfigServiceClient(conn).SetSecret(ctx,
@@ -121,20 +121,20 @@ func TestExternalAccountBinding(t *testing.T) {
 	}
 
 	mesh.Apply(ca.settings(host))
-	warns("set acme.external_account")
+	awaitWarning("set acme.external_account")
 
 	mesh.Apply(strings.Replace(ca.settings(host), "acme:\n",
 		"acme:\n  external_account: {key_id: kid-1, hmac_key: {secret: eab}}\n", 1))
-	warns("iapmesh set secret eab")
+	awaitWarning("iapmesh set secret eab")
 
-	setsKey("not base64!")
-	warns("secret eab is not base64url-encoded")
-	setsKey(key)
-	warns("registering account")
+	setHMACKey("not base64!")
+	awaitWarning("secret eab is not base64url-encoded")
+	setHMACKey(key)
+	awaitWarning("registering account")
 
-	setsKey(strings.NewReplacer("-", "+", "_", "/").Replace(key) + "AQ==\n")
+	setHMACKey(strings.NewReplacer("-", "+", "_", "/").Replace(key) + "AQ==\n")
 	mesh.Eventually("the node serves a certificate from the CA", func() bool {
-		return ca.issuedWhatAllServe(mesh, host)
+		return ca.servedByAllNodes(mesh, host)
 	})
 
 	err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {

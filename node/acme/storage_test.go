@@ -26,16 +26,16 @@ import (
 // The previous leader stopped after it stored a new private key but before it stored the certificate.
 // certmagic renews such a mismatched pair only if its JSON metadata is missing, so the new leader must
 // delete the metadata.
-func TestANewLeaderReplacesWhatWasHalfWritten(t *testing.T) {
+func TestNewLeaderReplacesHalfWrittenCertificate(t *testing.T) {
 	t.Parallel()
-	chain, key := pair(t)
-	_, other := pair(t)
+	chain, key := newKeyPair(t)
+	_, other := newKeyPair(t)
 	const site = "acme:certificates:127.0.0.1-1-dir:%:%"
 	named := func(host string) string { return strings.ReplaceAll(site, "%", host) }
 	deleted := make(chan []string, 1)
-	files := &secrets{settings: resource.ACME{DirectoryURL: "https://127.0.0.1:1/dir",
+	files := &fakeSecretStore{settings: resource.ACME{DirectoryURL: "https://127.0.0.1:1/dir",
 		Hosts: []string{"half.example.org", "whole.example.org"}}, values: map[string][]byte{},
-		gone: func(names []string) { deleted <- names }}
+		onDelete: func(names []string) { deleted <- names }}
 	files.values["control/"+named("gone.example.org")+".json"] = []byte("{}") // no route has this host
 	for host, private := range map[string][]byte{"whole.example.org": key, "half.example.org": other} {
 		name := named(host)
@@ -58,10 +58,10 @@ func TestANewLeaderReplacesWhatWasHalfWritten(t *testing.T) {
 
 // certmagic looks for its metadata only when it starts, and the leader deletes the metadata while it
 // re-encrypts certificates. So certmagic must not start until the re-encryption is done.
-func TestCertmagicWaitsUntilCertificatesHaveTheNewKey(t *testing.T) {
+func TestCertmagicWaitsUntilCertificatesAreReencrypted(t *testing.T) {
 	t.Parallel()
 	for waiting, want := range map[string]int{"acme:certificates:ca:app:app.key": 0, "user-token": 1} {
-		v := (&secrets{settings: resource.ACME{Hosts: []string{"app.example.org"}}, version: 1,
+		v := (&fakeSecretStore{settings: resource.ACME{Hosts: []string{"app.example.org"}}, version: 1,
 			values: map[string][]byte{"proxies/" + waiting: nil}}).Load()
 		proxies := v.Keyring.Groups[keyring.GroupProxies]
 		proxies.Name, proxies.EarlierKeys = keyring.GroupProxies, []keyring.EarlierKey{{Exposed: true}}
@@ -79,7 +79,7 @@ func (o oneView) Load() *state.View      { return o.v }
 func (oneView) Changed() <-chan struct{} { return nil }
 
 // newKeyPair returns a self-signed certificate and its private key, both in PEM.
-func pair(t *testing.T) (chain, key []byte) {
+func newKeyPair(t *testing.T) (chain, key []byte) {
 	t.Helper()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -102,25 +102,25 @@ func pair(t *testing.T) (chain, key []byte) {
 
 // The test stops the manager after it has stored a new private key and before it stores the certificate.
 // The write must still complete.
-func TestACertificateIsWrittenWhole(t *testing.T) {
+func TestCertificateWriteCompletesDespiteShutdown(t *testing.T) {
 	t.Setenv("PEBBLE_VA_NOSLEEP", "1")
 	t.Setenv("PEBBLE_VA_ALWAYS_VALID", "1")
 	t.Setenv("PEBBLE_WFE_NONCEREJECT", "0")
 	for name, revoked := range map[string]bool{"the leader stops": false, "a proxy is revoked": true} {
-		t.Run(name, func(t *testing.T) { writtenWhole(t, revoked) })
+		t.Run(name, func(t *testing.T) { checkCertificateWriteCompletes(t, revoked) })
 	}
 }
 
-func writtenWhole(t *testing.T, revoked bool) {
+func checkCertificateWriteCompletes(t *testing.T, revoked bool) {
 	t.Helper()
-	const nobody = "127.0.0.1:1"
-	ca := startCA(t, nobody, nobody, nobody, time.Hour)
+	const closedPort = "127.0.0.1:1"
+	ca := startCA(t, closedPort, closedPort, closedPort, time.Hour)
 	ctx, stop := context.WithCancel(t.Context())
 	end := make(chan string, 3)
-	files := &secrets{settings: resource.ACME{DirectoryURL: ca.URL + "/dir", Hosts: []string{"app.example.org"},
+	files := &fakeSecretStore{settings: resource.ACME{DirectoryURL: ca.URL + "/dir", Hosts: []string{"app.example.org"},
 		CA: string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Certificate().Raw}))},
 		values: map[string][]byte{},
-		put: func(s *secrets, name string) {
+		onPut: func(s *fakeSecretStore, name string) {
 			if strings.HasPrefix(name, "acme:certificates:") && strings.HasSuffix(name, ".key") {
 				if revoked {
 					s.version++
@@ -128,8 +128,8 @@ func writtenWhole(t *testing.T, revoked bool) {
 				stop()
 			}
 		},
-		obtained: func() { end <- "written" },
-		gone: func(names []string) {
+		onObtained: func() { end <- "written" },
+		onDelete: func(names []string) {
 			if strings.HasPrefix(names[0], "acme:certificates:") {
 				end <- "deleted"
 			}
@@ -140,13 +140,13 @@ func writtenWhole(t *testing.T, revoked bool) {
 		t.Errorf("the certificate was %s, want written", got)
 	}
 
-	notes := false
+	hasMetadata := false
 	for at := range files.Load().Keyring.Secrets {
-		notes = notes || strings.HasPrefix(at, "control/acme:certificates:")
+		hasMetadata = hasMetadata || strings.HasPrefix(at, "control/acme:certificates:")
 	}
-	if notes == revoked {
+	if hasMetadata == revoked {
 		t.Errorf("certmagic metadata exists = %t, want it missing only after a revocation, so that the next leader replaces the private key",
-			notes)
+			hasMetadata)
 	}
 	if err := <-ended; err != nil {
 		t.Error(err)
@@ -154,26 +154,26 @@ func writtenWhole(t *testing.T, revoked bool) {
 }
 
 // fakeSecretStore holds the secrets of a mesh in memory, and acts as the leader's view and writer.
-type secrets struct {
-	settings resource.ACME
-	put      func(s *secrets, name string) // optional; called with mu held
-	obtained func()
-	gone     func(names []string)
-	mu       sync.Mutex
-	values   map[string][]byte // by recipient group and name; guarded by mu
-	version  uint32            // version of the proxies' group key; guarded by mu
+type fakeSecretStore struct {
+	settings   resource.ACME
+	onPut      func(s *fakeSecretStore, name string) // optional; called with mu held
+	onObtained func()
+	onDelete   func(names []string)
+	mu         sync.Mutex
+	values     map[string][]byte // by recipient group and name; guarded by mu
+	version    uint32            // version of the proxies' group key; guarded by mu
 }
 
 // manage runs a Manager until ctx ends.
-func (s *secrets) manage(ctx context.Context) (ended <-chan error) {
+func (s *fakeSecretStore) manage(ctx context.Context) (ended <-chan error) {
 	m := acme.New(acme.Config{Leading: func() (store.Term, time.Time) { return 1, time.Time{} }, Views: s,
-		Opener: s, Writer: s, Record: func(context.Context, string) { s.obtained() }, Logger: slog.New(slog.DiscardHandler)})
+		Opener: s, Writer: s, Record: func(context.Context, string) { s.onObtained() }, Logger: slog.New(slog.DiscardHandler)})
 	end := make(chan error, 1)
 	go func() { end <- m.Run(ctx) }()
 	return end
 }
 
-func (s *secrets) Load() *state.View {
+func (s *fakeSecretStore) Load() *state.View {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	all := map[string]*keyring.Secret{}
@@ -186,9 +186,9 @@ func (s *secrets) Load() *state.View {
 			Groups: map[string]*keyring.RecipientGroup{keyring.GroupProxies: {Version: s.version}}}}}
 }
 
-func (s *secrets) Changed() <-chan struct{} { return nil }
+func (s *fakeSecretStore) Changed() <-chan struct{} { return nil }
 
-func (s *secrets) Open(_ *keyring.Snapshot, group, name string) ([]byte, error) {
+func (s *fakeSecretStore) Open(_ *keyring.Snapshot, group, name string) ([]byte, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if value := s.values[group+"/"+name]; value != nil {
@@ -197,27 +197,27 @@ func (s *secrets) Open(_ *keyring.Snapshot, group, name string) ([]byte, error) 
 	return nil, fault.New(fault.NotFound, "no secret %s", name)
 }
 
-func (s *secrets) CatchUp(context.Context) error { return nil }
+func (s *fakeSecretStore) CatchUp(context.Context) error { return nil }
 
-func (s *secrets) PutACME(ctx context.Context, group, name string, value []byte, _ bool) error {
+func (s *fakeSecretStore) PutACME(ctx context.Context, group, name string, value []byte, _ bool) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.values[group+"/"+name] = value
-	if s.put != nil {
-		s.put(s, name)
+	if s.onPut != nil {
+		s.onPut(s, name)
 	}
 	return nil
 }
 
-func (s *secrets) DeleteACME(_ context.Context, group string, names []string) error {
+func (s *fakeSecretStore) DeleteACME(_ context.Context, group string, names []string) error {
 	s.mu.Lock()
 	for _, name := range names {
 		delete(s.values, group+"/"+name)
 	}
 	s.mu.Unlock()
-	s.gone(names)
+	s.onDelete(names)
 	return nil
 }

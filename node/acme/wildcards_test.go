@@ -15,14 +15,14 @@ func storedCertificate(name string) string {
 	return "acme:certificates:ca:" + name + ":" + name + ".crt"
 }
 
-func TestHostKeepsItsCertificateWhileTheWildcardIsMissing(t *testing.T) {
+func TestHostKeepsCertificateUntilWildcardIsObtained(t *testing.T) {
 	t.Parallel()
 	covered, unused := storedCertificate("app.example.org"), storedCertificate("a.b.example.org")
 	deleted := make(chan []string, 1)
-	files := &secrets{
+	files := &fakeSecretStore{
 		settings: resource.ACME{DirectoryURL: "https://127.0.0.1:1/dir", Hosts: []string{"*.example.org"}},
 		values:   map[string][]byte{"proxies/" + covered: {}, "proxies/" + unused: {}},
-		gone:     func(names []string) { deleted <- names },
+		onDelete: func(names []string) { deleted <- names },
 	}
 
 	ctx, stop := context.WithCancel(t.Context())
@@ -39,16 +39,16 @@ func TestWildcardIsDeletedAfterItsHostsHaveCertificates(t *testing.T) {
 	t.Setenv("PEBBLE_VA_NOSLEEP", "1")
 	t.Setenv("PEBBLE_VA_ALWAYS_VALID", "1")
 	t.Setenv("PEBBLE_WFE_NONCEREJECT", "0")
-	const nobody = "127.0.0.1:1"
-	ca := startCA(t, nobody, nobody, nobody, time.Hour)
+	const closedPort = "127.0.0.1:1"
+	ca := startCA(t, closedPort, closedPort, closedPort, time.Hour)
 
 	events := make(chan string, 2)
-	files := &secrets{
+	files := &fakeSecretStore{
 		settings: resource.ACME{DirectoryURL: ca.URL + "/dir", Hosts: []string{"app.example.org"},
 			CA: string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Certificate().Raw}))},
-		values:   map[string][]byte{"proxies/" + storedCertificate("wildcard_.example.org"): {}},
-		obtained: func() { events <- "obtained" },
-		gone: func(names []string) {
+		values:     map[string][]byte{"proxies/" + storedCertificate("wildcard_.example.org"): {}},
+		onObtained: func() { events <- "obtained" },
+		onDelete: func(names []string) {
 			if strings.Contains(names[0], "wildcard_") {
 				events <- "deleted"
 			}

@@ -22,7 +22,7 @@ import (
 
 // verify verifies a token as an application does, with the JWKS of its own host, and returns its header and
 // claims.
-func (m *mesh) read(token, host string) (jose.Header, map[string]any) {
+func (m *mesh) verify(token, host string) (jose.Header, map[string]any) {
 	m.t.Helper()
 	parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.ES256})
 	if err != nil {
@@ -48,19 +48,19 @@ func (m *mesh) read(token, host string) (jose.Header, map[string]any) {
 
 func (m *mesh) issue(i *assertion.Issuer, s assertion.Subject, route, host string) string {
 	m.t.Helper()
-	told, err := i.For(m.view, s, m.view.Config.Route(route), host)
+	result, err := i.For(m.view, s, m.view.Config.Route(route), host)
 	if err != nil {
 		m.t.Fatal(err)
 	}
-	return told.Token
+	return result.Token
 }
 
-func TestAssertionIsWhatTheProtocolSays(t *testing.T) {
+func TestAssertionClaimsMatchProtocol(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	issuer := m.issuer("eu")
 
-	header, claims := m.read(m.issue(issuer, ana(), "billing", "billing.example.com"), "billing.example.com")
+	header, claims := m.verify(m.issue(issuer, ana(), "billing", "billing.example.com"), "billing.example.com")
 	if header.Algorithm != "ES256" || header.KeyID != m.active("").KID || header.ExtraHeaders["typ"] != "JWT" {
 		t.Errorf("header = %+v, want ES256, the active key's ID and typ JWT", header)
 	}
@@ -78,20 +78,20 @@ func TestAssertionIsWhatTheProtocolSays(t *testing.T) {
 		t.Error(diff)
 	}
 
-	nobody := ana()
-	nobody.Identity.Groups = nil
-	if _, claims := m.read(m.issue(issuer, nobody, "payroll", "payroll.example.com"),
+	withoutGroups := ana()
+	withoutGroups.Identity.Groups = nil
+	if _, claims := m.verify(m.issue(issuer, withoutGroups, "payroll", "payroll.example.com"),
 		"payroll.example.com"); claims["aud"] != "urn:payroll" ||
 		!cmp.Equal(claims["groups"], []any{}) {
 		t.Errorf("claims = %v, want the route's own audience urn:payroll and an empty list of groups", claims)
 	}
 }
 
-func TestWhatIsUsedAgain(t *testing.T) {
+func TestCachedAssertionIsReusedOnlyIfNothingChanged(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		change func(m *mesh, s *assertion.Subject, host *string)
-		again  bool
+		change     func(m *mesh, s *assertion.Subject, host *string)
+		wantReused bool
 	}{
 		"nothing changed": {func(*mesh, *assertion.Subject, *string) {}, true},
 		"another view": {func(m *mesh, _ *assertion.Subject,
@@ -126,7 +126,7 @@ func TestWhatIsUsedAgain(t *testing.T) {
 			m.apply(strings.Replace(meshYAML, "https://mesh.", "https://other.", 1))
 		}, false},
 		"policies name another group": {func(m *mesh, _ *assertion.Subject, _ *string) {
-			m.apply(meshYAML + rule("staff"))
+			m.apply(meshYAML + forbidGroupPolicy("staff"))
 		}, false},
 		"a successor is announced": {func(m *mesh, _ *assertion.Subject, _ *string) { m.announce("") }, true},
 		"a successor signs": {func(m *mesh, _ *assertion.Subject, _ *string) { m.promote(m.announce("")) },
@@ -142,10 +142,10 @@ func TestWhatIsUsedAgain(t *testing.T) {
 			tc.change(m, &s, &host)
 			second := m.issue(issuer, s, "billing", host)
 
-			if again := first == second; again != tc.again {
-				t.Errorf("cached token reused = %t, want %v", again, tc.again)
+			if again := first == second; again != tc.wantReused {
+				t.Errorf("cached token reused = %t, want %v", again, tc.wantReused)
 			}
-			if header, claims := m.read(second, "billing.example.com"); header.KeyID != m.active("").KID ||
+			if header, claims := m.verify(second, "billing.example.com"); header.KeyID != m.active("").KID ||
 				claims["sub"] != s.Identity.Subject {
 				t.Errorf("token has kid %s and sub %v, want the active key and the current subject", header.KeyID, claims["sub"])
 			}
@@ -154,10 +154,10 @@ func TestWhatIsUsedAgain(t *testing.T) {
 }
 
 // Two routes on the same host can have different policies.
-func TestEachRouteLearnsTheGroupsThatItsPoliciesName(t *testing.T) {
+func TestAssertionContainsOnlyGroupsNamedByRoutePolicies(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
-	m.apply(meshYAML + rule("staff") + `---
+	m.apply(meshYAML + forbidGroupPolicy("staff") + `---
 kind: Route
 name: reports
 hosts: [billing.example.com]
@@ -174,7 +174,7 @@ assertion: {groups: all}
 			"payroll": {"okta/finance"},
 			"reports": {"okta/finance", "okta/other", "okta/staff"},
 		} {
-			_, claims := m.read(m.issue(issuer, who, route, "billing.example.com"), "billing.example.com")
+			_, claims := m.verify(m.issue(issuer, who, route, "billing.example.com"), "billing.example.com")
 			if missing := claims["groups_incomplete"] == true; !cmp.Equal(claims["groups"], any(want)) ||
 				missing != (len(want) < 3) {
 				t.Errorf("route %s: groups = %v, groups_incomplete = %t; want %v, marked incomplete if any group is omitted",
@@ -186,11 +186,11 @@ assertion: {groups: all}
 
 // A node signs with the assertion key for its own route selector, and only the hosts of that selector
 // publish the key.
-func TestANodeCannotSpeakToAnotherApplication(t *testing.T) {
+func TestNodeCannotSignAssertionsForOtherRoutes(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token := m.issue(m.issuer("bill"), ana(), "billing", "billing.example.com")
-	m.read(token, "billing.example.com")
+	m.verify(token, "billing.example.com")
 
 	for _, host := range []string{"payroll.example.com", "a.pay.example.com", "auth.example.com",
 		"unknown.example.com"} {
@@ -204,7 +204,7 @@ func TestANodeCannotSpeakToAnotherApplication(t *testing.T) {
 	}
 }
 
-func TestWithoutAKeyNothingIsAsserted(t *testing.T) {
+func TestAssertionFailsWithoutUsableSigningKey(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(m *mesh){
 		"no key":      func(m *mesh) { m.commit(func(c *keyring.Contents) { clear(c.SigningKeys) }) },
@@ -258,7 +258,7 @@ func TestWithoutAKeyNothingIsAsserted(t *testing.T) {
 	}
 }
 
-func TestManyAtOnce(t *testing.T) {
+func TestConcurrentCallsSignWithKeyOfTheirView(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	issuer := m.issuer("eu")
@@ -323,7 +323,7 @@ func BenchmarkJWKS(b *testing.B) {
 	}
 }
 
-func TestClassAndDeviceAreAssertedAndNeverTakenFromAnotherToken(t *testing.T) {
+func TestACRAndDeviceClaimsAreNeverStaleFromCache(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	issuer := m.issuer("eu")
@@ -342,7 +342,7 @@ func TestClassAndDeviceAreAssertedAndNeverTakenFromAnotherToken(t *testing.T) {
 		}
 
 		token := m.issue(issuer, subject(), "billing", "billing.example.com")
-		_, claims := m.read(token, "billing.example.com")
+		_, claims := m.verify(token, "billing.example.com")
 
 		want := map[string]any{"acr": nil, "device": nil}
 		if tc.acr != "" {

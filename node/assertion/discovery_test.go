@@ -28,7 +28,7 @@ func (m *mesh) get(handler http.Handler, method, url string, header http.Header)
 
 func (m *mesh) newest() *state.View { return m.view }
 
-func TestKeySetHoldsWhatVerifies(t *testing.T) {
+func TestJWKSContainsOnlyVerifyingKeys(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	old := m.active("").KID
@@ -75,7 +75,7 @@ func TestKeySetHoldsWhatVerifies(t *testing.T) {
 	}
 }
 
-func TestAWildcardGivesAPrivateRegionNoOtherHosts(t *testing.T) {
+func TestPrivateRegionKeyIsPublishedOnlyForItsOwnHosts(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	m.apply(meshYAML + `---
@@ -101,7 +101,7 @@ upstreams: [{url: http://10.0.0.7:8080}]
 	}
 }
 
-func TestKeySetIsServedForCaches(t *testing.T) {
+func TestJWKSHandlerSupportsCachingAndCORS(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	h := assertion.JWKSHandler(m.newest)
@@ -146,7 +146,7 @@ func TestKeySetIsServedForCaches(t *testing.T) {
 	}
 }
 
-func TestDocument(t *testing.T) {
+func TestDiscoveryDocumentIsServedForKnownHosts(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	h := assertion.DocumentHandler(m.newest)

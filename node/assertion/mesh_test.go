@@ -43,7 +43,7 @@ cedar: '@id("finance") permit (principal in Group::"okta/finance", action, resou
 `
 
 // forbidGroupPolicy returns a policy for billing that names the given group.
-func rule(group string) string {
+func forbidGroupPolicy(group string) string {
 	return `---
 kind: Policy
 name: more

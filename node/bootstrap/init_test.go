@@ -40,7 +40,7 @@ func startEtcd(t *testing.T) string {
 	return "http://" + server.Clients[0].Addr().String()
 }
 
-func TestOneMeshIsMadeInAnEngine(t *testing.T) {
+func TestInitRejectsSecondMeshInSameStore(t *testing.T) {
 	t.Parallel()
 	for engine, store := range map[string]node.Store{
 		"raft": {}, "etcd": {Engine: "etcd", Endpoints: []string{startEtcd(t)}},

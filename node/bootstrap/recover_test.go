@@ -30,7 +30,7 @@ func block(subject string) keyring.Denial {
 
 // revocationsFromNode returns the revocations that `iapmesh get restore` attributes to a node, such as
 // "user dev/bob".
-func listed(status *iapmeshv1.RestorationStatus, node string) (out []string) {
+func revocationsFromNode(status *iapmeshv1.RestorationStatus, node string) (out []string) {
 	for _, d := range status.Refused {
 		if d.Source == "node/"+node {
 			out = append(out, d.Kind+" "+d.Value)
@@ -104,7 +104,7 @@ func TestRecoverKeepsRevocationsMadeWithoutQuorum(t *testing.T) {
 
 	survivor.Start()
 	pending := mesh.Pending()
-	if diff := cmp.Diff(want, listed(pending, survivorID), cmpopts.SortSlices(strings.Compare)); diff != "" {
+	if diff := cmp.Diff(want, revocationsFromNode(pending, survivorID), cmpopts.SortSlices(strings.Compare)); diff != "" {
 		t.Errorf("listed revocations (-want +got):\n%s", diff)
 	}
 	if slices.ContainsFunc(pending.Admins, func(a *iapmeshv1.Admin) bool { return a.Id == admin }) {
@@ -159,7 +159,7 @@ func TestRecoverVerifiesHeldDenials(t *testing.T) {
 	must.Do(t, err)
 
 	want := []string{"signing-key " + sessionKey, "user dev/old"}
-	if diff := cmp.Diff(want, listed(recovered.Status, survivorID)); diff != "" {
+	if diff := cmp.Diff(want, revocationsFromNode(recovered.Status, survivorID)); diff != "" {
 		t.Errorf("listed revocations (-want +got):\n%s", diff)
 	}
 	problems := recovered.Status.Problems

@@ -21,7 +21,7 @@ import (
 const ana, bob, mallory = "ana@example.com", "bob@example.com", "mallory@example.com"
 
 // consoleUser is a user with a browser at the console of one node.
-type admin struct {
+type consoleUser struct {
 	t       *testing.T
 	mesh    *nodetest.Mesh
 	at      *nodetest.Region
@@ -29,19 +29,19 @@ type admin struct {
 }
 
 // consolePage is a response of the console, with its body already read.
-type answer struct {
+type consolePage struct {
 	*http.Response
 	html string
 	text string // the visible text, without markup
 }
 
 var (
-	hidden = regexp.MustCompile(`(?s)<style>.*?</style>|<script.*?</script>|<[^>]*>`)
-	inline = regexp.MustCompile(`</?time[^>]*>`)
-	spaces = regexp.MustCompile(`\s+`)
+	markupPattern  = regexp.MustCompile(`(?s)<style>.*?</style>|<script.*?</script>|<[^>]*>`)
+	timeTagPattern = regexp.MustCompile(`</?time[^>]*>`)
+	spaces         = regexp.MustCompile(`\s+`)
 )
 
-func (a *admin) read(resp *http.Response, err error) answer {
+func (a *consoleUser) read(resp *http.Response, err error) consolePage {
 	a.t.Helper()
 	if err != nil {
 		a.t.Fatal(err)
@@ -53,15 +53,15 @@ func (a *admin) read(resp *http.Response, err error) answer {
 	}
 
 	resp.Body = io.NopCloser(bytes.NewReader(body))
-	text := hidden.ReplaceAllString(inline.ReplaceAllString(string(body), ""), " ")
-	return answer{resp, string(body), html.UnescapeString(spaces.ReplaceAllString(text, " "))}
+	text := markupPattern.ReplaceAllString(timeTagPattern.ReplaceAllString(string(body), ""), " ")
+	return consolePage{resp, string(body), html.UnescapeString(spaces.ReplaceAllString(text, " "))}
 }
 
-func stranger(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region) *admin {
-	return &admin{t: t, mesh: mesh, at: at, browser: mesh.Browser()}
+func signedOutUser(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region) *consoleUser {
+	return &consoleUser{t: t, mesh: mesh, at: at, browser: mesh.Browser()}
 }
 
-func (a *admin) triesToSignIn(user string) (page answer) {
+func (a *consoleUser) triesToSignIn(user string) (page consolePage) {
 	a.t.Helper()
 	a.mesh.Eventually("the identity provider answers in time", func() bool {
 		page = a.read(a.browser.SignIn(a.t.Context(), a.at.Console("/keys"), user, a.mesh.Password(user)))
@@ -70,16 +70,16 @@ func (a *admin) triesToSignIn(user string) (page answer) {
 	return page
 }
 
-func signIn(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, user string) *admin {
+func signIn(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, user string) *consoleUser {
 	t.Helper()
-	a := stranger(t, mesh, at)
+	a := signedOutUser(t, mesh, at)
 	if page := a.triesToSignIn(user); page.StatusCode != http.StatusOK || page.Request.URL.Path != "/keys" {
 		t.Fatalf("sign-in of %s ended with %s at %s, want 200 at /keys: %s", user, page.Status, page.Request.URL, page.text)
 	}
 	return a
 }
 
-func (a *admin) token() string {
+func (a *consoleUser) token() string {
 	a.t.Helper()
 	c, ok := a.browser.Cookie(a.at.Console("/"), session.Cookie)
 	if !ok {
@@ -89,14 +89,14 @@ func (a *admin) token() string {
 }
 
 // withSession stores token as the browser's session cookie.
-func (a *admin) has(token string) *admin {
+func (a *consoleUser) withSession(token string) *consoleUser {
 	at, _ := url.Parse(a.at.Console("/"))
 	a.browser.Client.Jar.SetCookies(at, []*http.Cookie{{Name: session.Cookie, Value: token, Path: "/", Secure: true}})
 	return a
 }
 
 // send makes one request and does not follow redirects. headers holds alternating names and values.
-func (a *admin) send(ctx context.Context, method, path string, body io.Reader, headers ...string) (*http.Response, error) {
+func (a *consoleUser) send(ctx context.Context, method, path string, body io.Reader, headers ...string) (*http.Response, error) {
 	r, err := http.NewRequestWithContext(ctx, method, a.at.Console(path), body)
 	if err != nil {
 		return nil, err
@@ -112,15 +112,15 @@ func (a *admin) send(ctx context.Context, method, path string, body io.Reader, h
 	return client.Do(r)
 }
 
-func (a *admin) get(path string, headers ...string) answer {
+func (a *consoleUser) get(path string, headers ...string) consolePage {
 	a.t.Helper()
 	return a.read(a.send(a.t.Context(), http.MethodGet, path, nil, headers...))
 }
 
-func (a *admin) isSignedIn() bool { return a.get("/keys").StatusCode == http.StatusOK }
+func (a *consoleUser) isSignedIn() bool { return a.get("/keys").StatusCode == http.StatusOK }
 
 // sees reloads a page until its text contains all the given words.
-func (a *admin) sees(path string, words ...string) (page answer) {
+func (a *consoleUser) sees(path string, words ...string) (page consolePage) {
 	a.t.Helper()
 	defer func() {
 		if a.t.Failed() {
@@ -141,7 +141,7 @@ func (a *admin) sees(path string, words ...string) (page answer) {
 
 // posts submits a form, and retries while no leader is available. fields holds alternating names and
 // values; the field named "file" is uploaded as a file.
-func (a *admin) posts(path string, fields ...string) (page answer) {
+func (a *consoleUser) posts(path string, fields ...string) (page consolePage) {
 	a.t.Helper()
 	a.mesh.Eventually("a leader is available to handle the form", func() bool {
 		page = a.postsOnce(path, fields...)
@@ -151,7 +151,7 @@ func (a *admin) posts(path string, fields ...string) (page answer) {
 }
 
 // postsOnce is posts without retries.
-func (a *admin) postsOnce(path string, fields ...string) answer {
+func (a *consoleUser) postsOnce(path string, fields ...string) consolePage {
 	a.t.Helper()
 	var body bytes.Buffer
 	form := multipart.NewWriter(&body)
@@ -169,7 +169,7 @@ func (a *admin) postsOnce(path string, fields ...string) answer {
 }
 
 // changes is like posts, but the form must succeed. It returns the redirect target.
-func (a *admin) changes(path string, fields ...string) string {
+func (a *consoleUser) changes(path string, fields ...string) string {
 	a.t.Helper()
 	page := a.posts(path, fields...)
 	if page.StatusCode != http.StatusSeeOther {
@@ -179,7 +179,7 @@ func (a *admin) changes(path string, fields ...string) string {
 }
 
 // field returns the value of a hidden form field.
-func (p answer) field(t *testing.T, name string) string {
+func (p consolePage) field(t *testing.T, name string) string {
 	t.Helper()
 	found := regexp.MustCompile(`name="` + name + `" value="([^"]*)"`).FindStringSubmatch(p.html)
 	if found == nil {
@@ -189,12 +189,12 @@ func (p answer) field(t *testing.T, name string) string {
 }
 
 // eventStream reads the server-sent events of a page.
-type events struct {
+type eventStream struct {
 	t     *testing.T
 	lines *bufio.Scanner
 }
 
-func (a *admin) watches(path string) events {
+func (a *consoleUser) watches(path string) eventStream {
 	a.t.Helper()
 	ctx, cancel := context.WithTimeout(a.t.Context(), nodetest.Patience)
 	a.t.Cleanup(cancel)
@@ -202,11 +202,11 @@ func (a *admin) watches(path string) events {
 	if err != nil || resp.Header.Get("Content-Type") != "text/event-stream" {
 		a.t.Fatalf("open the event stream of %s: response %v, error %v; want text/event-stream", path, resp, err)
 	}
-	return events{a.t, bufio.NewScanner(resp.Body)}
+	return eventStream{a.t, bufio.NewScanner(resp.Body)}
 }
 
 // until reads until a line contains text, and returns false if the stream ends first.
-func (e events) until(text string) bool {
+func (e eventStream) until(text string) bool {
 	e.t.Helper()
 	for e.lines.Scan() {
 		if strings.Contains(e.lines.Text(), text) {

@@ -14,7 +14,7 @@ import (
 )
 
 // checkAuditDateSearchAndExport checks that a viewer can search the audit log by date and export it as CSV.
-func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
+func checkAuditDateSearchAndExport(t *testing.T, viewer *consoleUser, user *nodetest.Session) {
 	t.Helper()
 	day := func(days int) string { return time.Now().UTC().AddDate(0, 0, days).Format(time.DateOnly) }
 	const search = "/audit?q=/down&zone=Asia/Tokyo&"
@@ -49,7 +49,7 @@ func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 	if page := viewer.get("/audit.csv?first=soon"); page.StatusCode != http.StatusBadRequest {
 		t.Errorf("export with an invalid date: status = %s, want 400", page.Status)
 	}
-	if page := stranger(t, viewer.mesh, viewer.at).get(link); page.StatusCode != http.StatusForbidden {
+	if page := signedOutUser(t, viewer.mesh, viewer.at).get(link); page.StatusCode != http.StatusForbidden {
 		t.Errorf("export without a session: status = %s, want 403", page.Status)
 	}
 

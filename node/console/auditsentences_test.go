@@ -12,7 +12,7 @@ import (
 )
 
 // recordLinkAfter returns the first link to a record's page that follows a text.
-func recordLinkAfter(t *testing.T, page answer, text string) string {
+func recordLinkAfter(t *testing.T, page consolePage, text string) string {
 	t.Helper()
 	_, rest, _ := strings.Cut(page.html, text)
 	link := regexp.MustCompile(`/audit/record\?[^"]+`).FindString(rest)
@@ -59,7 +59,7 @@ func TestAuditRowsAreSentencesWithFoldedFollowUps(t *testing.T) {
 	viewer.sees(recordLinkAfter(t, viewer.sees("/audit?answer=search", "Searched the audit log: "),
 		"Searched the audit log: "), "detail.action audit.search")
 
-	if page := stranger(t, mesh, west).get(link); strings.Contains(page.text, mallory) {
+	if page := signedOutUser(t, mesh, west).get(link); strings.Contains(page.text, mallory) {
 		t.Errorf("a signed-out user can read an audit record, want it hidden: %s", page.text)
 	}
 	for path, want := range map[string]int{

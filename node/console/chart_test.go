@@ -20,7 +20,7 @@ func TestChartDistinguishesGapsFromZero(t *testing.T) {
 	}
 }
 
-func TestTheChartHasAxesWithRoundValues(t *testing.T) {
+func TestChartAxesUseRoundValues(t *testing.T) {
 	t.Parallel()
 	from := time.Date(2030, 1, 1, 23, 24, 0, 0, time.UTC)
 	hour := func(values [60]uint64) ui.ChartData {

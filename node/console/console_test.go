@@ -43,7 +43,7 @@ const openBilling = "kind: Route\nname: billing\nhosts: [billing.localhost]\nide
 	"upstreams: [{url: http://127.0.0.1:1}]\nallow: [{authenticated: true}]\n"
 
 // The leader removes only trusted nodes, because a removed node's signatures remain valid.
-func TestAQuarantinedNodeIsNotOfferedForRemoval(t *testing.T) {
+func TestQuarantinedNodeIsNotOfferedForRemoval(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -63,7 +63,7 @@ func TestAQuarantinedNodeIsNotOfferedForRemoval(t *testing.T) {
 
 // The test posts the same forms as an owner's buttons. The console does not check the role before it calls
 // the leader, so the leader must.
-func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
+func TestLeaderChecksRoleBeforeEachChange(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -157,7 +157,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	mesh.Apply(strings.NewReplacer("oidc:\n", "oidc:\n  groups_claim: teams\n", "name: mesh\n",
 		"name: mesh\nconsole: {hosts: ["+nodetest.ConsoleHost+"], owners: [dev/engineering, 'email:dev/bob@example.com']}\n").
 		Replace(mesh.Configuration()))
-	refusal := stranger(t, mesh, b.at).triesToSignIn(ana)
+	refusal := signedOutUser(t, mesh, b.at).triesToSignIn(ana)
 	if refusal.StatusCode != http.StatusForbidden || !strings.Contains(refusal.text, "Your groups are unknown") {
 		t.Errorf("sign-in without a groups claim: status = %s, want 403 with \"Your groups are unknown\": %s",
 			refusal.Status, refusal.text)
@@ -165,7 +165,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	signIn(t, mesh, b.at, "bob@example.com") // a role by email needs no groups
 }
 
-func TestPreviewWarnsOfAZeroDuration(t *testing.T) {
+func TestPreviewWarnsAboutZeroDuration(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -177,13 +177,13 @@ func TestPreviewWarnsOfAZeroDuration(t *testing.T) {
 	}
 }
 
-func TestAChangeNeverOverwritesSomebodyElses(t *testing.T) {
+func TestApplyNeverOverwritesConcurrentChange(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	a := signIn(t, mesh, mesh.In("eu-west"), ana)
-	apply := func(shown answer) answer {
+	apply := func(shown consolePage) consolePage {
 		return a.posts("/access/change", "do", "apply", "reason", "the audit is over", "again", shown.field(t, "again"),
 			"bases", shown.field(t, "bases"))
 	}
@@ -217,7 +217,7 @@ func TestAChangeNeverOverwritesSomebodyElses(t *testing.T) {
 	}
 }
 
-func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
+func TestPartitionedNodeShowsStaleDataWithItsAge(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -278,7 +278,7 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	}
 }
 
-func TestNodesFillInWhileAKeyIsRotated(t *testing.T) {
+func TestKeyPageShowsRotationProgressPerNode(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -334,7 +334,7 @@ func TestKeyPageDoesNotPresentUncommittedRevocationAsComplete(t *testing.T) {
 	a.sees("/keys/edge", "edge revoked", "it is unknown whether other nodes enforce this revocation")
 }
 
-func TestKeyButtonsCoverTheWholeName(t *testing.T) {
+func TestKeyActionsApplyToAllKeysWithSameName(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -355,7 +355,7 @@ func TestKeyButtonsCoverTheWholeName(t *testing.T) {
 	a.sees("/keys/"+old, "edge revoked", "The revocation is in force on 1 of 1 node")
 }
 
-func TestASessionFromTheSecondInWhichThePageWasLoadedIsAnnounced(t *testing.T) {
+func TestSessionCreatedRightAfterPageLoadIsAnnounced(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -368,7 +368,7 @@ func TestASessionFromTheSecondInWhichThePageWasLoadedIsAnnounced(t *testing.T) {
 	}
 }
 
-func TestSessionsOfTheConsoleEnd(t *testing.T) {
+func TestConsoleSessionEndsOnSignOutBlockAndExpiry(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -376,7 +376,7 @@ func TestSessionsOfTheConsoleEnd(t *testing.T) {
 	west, east := mesh.In("eu-west"), mesh.In("us-east")
 
 	b := signIn(t, mesh, west, bob) // a viewer, who may end no other session
-	thief := stranger(t, mesh, east).has(b.token())
+	thief := signedOutUser(t, mesh, east).withSession(b.token())
 	if !thief.isSignedIn() {
 		t.Fatal("the session is rejected by another control node, want it accepted")
 	}
@@ -391,7 +391,7 @@ func TestSessionsOfTheConsoleEnd(t *testing.T) {
 	b = signIn(t, mesh, west, bob)
 	subject := west.SignIn(bob).Subject
 	mesh.Block(subject)
-	if b.isSignedIn() || stranger(t, mesh, west).triesToSignIn(bob).StatusCode != http.StatusForbidden {
+	if b.isSignedIn() || signedOutUser(t, mesh, west).triesToSignIn(bob).StatusCode != http.StatusForbidden {
 		t.Error("a blocked user can still use the console or sign in to it, want both refused")
 	}
 	mesh.Eventually("the refusal is recorded with its cause", func() bool {
@@ -417,7 +417,7 @@ func TestSessionsOfTheConsoleEnd(t *testing.T) {
 	}
 }
 
-func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
+func TestConsoleRejectsCrossSiteRequestsAndEscapesInput(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -425,7 +425,7 @@ func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
 	west := mesh.In("eu-west")
 	a := signIn(t, mesh, west, ana)
 
-	if page := stranger(t, mesh, west).triesToSignIn(mallory); page.StatusCode != http.StatusForbidden {
+	if page := signedOutUser(t, mesh, west).triesToSignIn(mallory); page.StatusCode != http.StatusForbidden {
 		t.Errorf("sign-in of a user without a role: status = %s, want 403", page.Status)
 	}
 	if r := recorded(t, mesh, mallory, "console.sign_in"); r.Decision != audit.Deny ||
@@ -471,13 +471,13 @@ func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
 	}
 }
 
-func TestStrangersAndViewersCostAControlNodeLittle(t *testing.T) {
+func TestConsoleLimitsWorkForAnonymousUsersAndViewers(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	west := mesh.In("eu-west")
-	b, anybody := signIn(t, mesh, west, bob), stranger(t, mesh, west)
+	b, anybody := signIn(t, mesh, west, bob), signedOutUser(t, mesh, west)
 
 	for _, size := range []int{600 << 10, 2 << 20} {
 		if page := b.posts("/access/change", "file", openBilling+"#"+strings.Repeat("a", size)); !strings.Contains(page.text,
@@ -493,7 +493,7 @@ func TestStrangersAndViewersCostAControlNodeLittle(t *testing.T) {
 	}
 	inner.Close()
 	probe := "kind: IdentityProvider\nname: probe\noidc: {client_id: x, issuer: https://" + inner.Addr().String() + "}\n"
-	for who, asks := range map[*admin]bool{b: false, signIn(t, mesh, west, ana): true} {
+	for who, asks := range map[*consoleUser]bool{b: false, signIn(t, mesh, west, ana): true} {
 		if page := who.posts("/access/change", "file", probe); strings.Contains(page.text, "connection refused") != asks {
 			t.Errorf("want the leader to connect to the provider = %t (for owners only), got the page: %s", asks, page.text)
 		}
@@ -519,7 +519,7 @@ func TestStrangersAndViewersCostAControlNodeLittle(t *testing.T) {
 }
 
 // Users choose their own names at some providers, and administrators copy commands from the pages.
-func TestANameInACommandStaysOneWord(t *testing.T) {
+func TestShellQuoteKeepsNameAsOneArgument(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{ana, "", "a b", "a;id", "$(id)", "`id`", "o'neil@example.com", "a|b@c"} {
 		out, err := exec.Command("sh", "-c", "printf '[%s]' "+ui.ShellQuote(name)).Output()
@@ -529,14 +529,14 @@ func TestANameInACommandStaysOneWord(t *testing.T) {
 	}
 }
 
-func TestALongAddressSurvivesTheSignIn(t *testing.T) {
+func TestLongURLSurvivesSignIn(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	at := mesh.In("eu-west")
 	for size, want := range map[int]int{8000: http.StatusOK, 8001: http.StatusRequestURITooLong} {
-		a, uri := stranger(t, mesh, at), "/keys?x="+strings.Repeat("a", size-8)
+		a, uri := signedOutUser(t, mesh, at), "/keys?x="+strings.Repeat("a", size-8)
 		page := a.read(a.browser.Get(t.Context(), at.Console(uri)))
 		if want == http.StatusOK {
 			page = a.read(a.browser.SignIn(t.Context(), at.Console(uri), "ana@example.com", mesh.Password("ana@example.com")))

@@ -27,7 +27,7 @@ import (
 )
 
 // Bob signs in as a viewer who also edits a zone, is demoted to an editor, and signs in again.
-func TestEditorAgainstEveryRPCAndPage(t *testing.T) {
+func TestEditorIsLimitedToPermittedRPCsAndNoPages(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -49,7 +49,7 @@ func TestEditorAgainstEveryRPCAndPage(t *testing.T) {
 
 	for _, pattern := range allPatterns() {
 		method, path, _ := strings.Cut(pattern, " ")
-		page := browser.read(browser.has(cookie).send(t.Context(), method, path+"?q=x", nil, "Sec-Fetch-Dest", "document"))
+		page := browser.read(browser.withSession(cookie).send(t.Context(), method, path+"?q=x", nil, "Sec-Fetch-Dest", "document"))
 		if page.StatusCode != http.StatusForbidden {
 			t.Errorf("%s as an editor: status = %s, want 403: %s", pattern, page.Status, page.text)
 		}

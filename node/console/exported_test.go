@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestAnExportCanBeUploadedRepeatedly(t *testing.T) {
+func TestExportedFileCanBeUploadedRepeatedly(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -22,11 +22,11 @@ func TestAnExportCanBeUploadedRepeatedly(t *testing.T) {
 	mesh.Apply(openBilling)
 
 	hash := must.Get(resource.Parse("mesh.yaml", []byte(openBilling)))[0].Hash
-	preview := func(title string) answer {
+	preview := func(title string) consolePage {
 		return a.posts("/access/change", "file", "# base: "+hex.EncodeToString(hash[:])+
 			"\n# export: 0123456789abcdef\n"+openBilling+"title: "+title+"\n")
 	}
-	apply := func(shown answer, want int) {
+	apply := func(shown consolePage, want int) {
 		t.Helper()
 		page := a.posts("/access/change", "do", "apply", "again", shown.field(t, "again"),
 			"bases", shown.field(t, "bases"))
@@ -42,8 +42,8 @@ func TestAnExportCanBeUploadedRepeatedly(t *testing.T) {
 
 	// The same person's hand-written file and forms are separate writers.
 	const editor, warning = "/access/resources/Route/billing", "which reverts revision"
-	upload := func() answer { return a.posts("/access/change", "file", openBilling+"title: File\n") }
-	quiet := func(shown answer) answer {
+	upload := func() consolePage { return a.posts("/access/change", "file", openBilling+"title: File\n") }
+	wantNoRevertWarning := func(shown consolePage) consolePage {
 		t.Helper()
 		if strings.Contains(shown.formSays(t, http.StatusOK, "Review this change").text, warning) {
 			t.Errorf("the preview warns about reverting a revision, want no warning: %s", shown.text)
@@ -51,13 +51,13 @@ func TestAnExportCanBeUploadedRepeatedly(t *testing.T) {
 		return shown
 	}
 
-	apply(quiet(upload()), http.StatusSeeOther)
+	apply(wantNoRevertWarning(upload()), http.StatusSeeOther)
 	a.sees(editor, "title: File")
-	a.appliesPreview(quiet(a.submitsForm(editor, "yaml", openBilling+"title: Form\n")))
+	a.appliesPreview(wantNoRevertWarning(a.submitsForm(editor, "yaml", openBilling+"title: Form\n")))
 	apply(upload().formSays(t, http.StatusOK, warning, "by "+ana), http.StatusSeeOther)
 
 	a.sees(editor, "title: File")
 	a.submitsForm(editor, "yaml", openBilling+"title: Form\n").formSays(t, http.StatusOK, warning)
 	undo := regexp.MustCompile(`/access/history/[\d.]+`).FindString(a.get("/access/history").html)
-	quiet(a.submitsForm(undo))
+	wantNoRevertWarning(a.submitsForm(undo))
 }

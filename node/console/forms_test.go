@@ -22,19 +22,19 @@ import (
 )
 
 // submitsForm loads a form, submits it with the given fields, and returns the preview.
-func (a *admin) submitsForm(path string, fields ...string) answer {
+func (a *consoleUser) submitsForm(path string, fields ...string) consolePage {
 	a.t.Helper()
 	return a.posts(path, append(fields, "version", a.sees(path, "Preview the").field(a.t, "version"))...)
 }
 
 // confirmsPreview presses the apply button.
-func (a *admin) confirmsPreview(preview answer) answer {
+func (a *consoleUser) confirmsPreview(preview consolePage) consolePage {
 	a.t.Helper()
 	return a.posts("/access/change", a.confirmation(preview)...)
 }
 
 // confirmation returns the fields that the apply button sends.
-func (a *admin) confirmation(preview answer) []string {
+func (a *consoleUser) confirmation(preview consolePage) []string {
 	a.t.Helper()
 	fields := []string{"do", "apply", "reason", "<b>why</b>"}
 	for _, name := range []string{"again", "bases", "delete", "next", "reason_prefix"} {
@@ -44,14 +44,14 @@ func (a *admin) confirmation(preview answer) []string {
 }
 
 // appliesPreview confirms a preview, waits until the change is in force, and returns the resulting page.
-func (a *admin) appliesPreview(preview answer, words ...string) answer {
+func (a *consoleUser) appliesPreview(preview consolePage, words ...string) consolePage {
 	a.t.Helper()
 	page := a.confirmsPreview(preview).formSays(a.t, http.StatusSeeOther)
 	return a.sees(page.Header.Get("Location"), append(words, "in force on 1 of 1")...)
 }
 
 // formSays checks the page's status, and that its text or markup contains all the given words.
-func (p answer) formSays(t *testing.T, status int, words ...string) answer {
+func (p consolePage) formSays(t *testing.T, status int, words ...string) consolePage {
 	t.Helper()
 	for _, w := range append(words, "") {
 		if p.StatusCode != status || !strings.Contains(p.text+p.html, w) {
@@ -79,7 +79,7 @@ func TestFormsAddApplications(t *testing.T) {
 		"ssh": {"upstream", "ssh://127.0.0.1:1", "accounts", "deploy, root",
 			"host_key", "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHW7pQ0m2Yc1r8kK3dVf6sLx9TgB4nZe5uJaXo0iNhRw"},
 	}
-	submit := func(kind string, fields ...string) answer {
+	submit := func(kind string, fields ...string) consolePage {
 		return a.submitsForm("/access/new?type="+kind, applicationInput(append(fields, valid[kind]...)...)...)
 	}
 
@@ -216,7 +216,7 @@ func TestFormsDetectConcurrentChangesAndRefuseViewers(t *testing.T) {
 		route + "/require": {"mfa", "1h"}, editor: {"yaml", openBilling}, editor + "/delete": nil,
 	}
 
-	versions, previews := map[string]string{}, map[string]answer{}
+	versions, previews := map[string]string{}, map[string]consolePage{}
 	for path, fields := range forms {
 		versions[path], previews[path] = a.get(path).field(t, "version"), a.submitsForm(path, fields...)
 		viewer.sees(path, "Only owners can apply a change")
@@ -241,7 +241,7 @@ func TestFormsDetectConcurrentChangesAndRefuseViewers(t *testing.T) {
 	viewer.confirmsPreview(a.submitsForm(newest)).formSays(t, http.StatusForbidden)
 }
 
-func TestFormsWarnOfTerraformAndCI(t *testing.T) {
+func TestFormsWarnAboutResourcesManagedByTerraformOrCI(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -276,7 +276,7 @@ func TestFormsWarnOfTerraformAndCI(t *testing.T) {
 	a.sees("/access/resources", "crm Managed by CI", "echo Route")
 
 	// Uploads and forms count as different writers, even for the same person.
-	upload := func() answer { return a.posts("/access/change", "file", crm+"title: Uploaded\n") }
+	upload := func() consolePage { return a.posts("/access/change", "file", crm+"title: Uploaded\n") }
 	a.appliesPreview(upload().formSays(t, http.StatusOK, note))
 	a.appliesPreview(a.submitsForm("/access/resources/Route/crm", "yaml", crm+"title: Edited again\n"))
 	upload().formSays(t, http.StatusOK, "Check before you apply", "View that change")
@@ -304,7 +304,7 @@ func signInAsCI(t *testing.T, mesh *nodetest.Mesh) func(file string) {
 	}
 }
 
-func TestFormsKeepAChangeThatNoLeaderConfirms(t *testing.T) {
+func TestFormKeepsChangeForRetryWithoutLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

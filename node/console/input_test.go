@@ -53,7 +53,7 @@ func TestEveryFormKeepsItsInputAfterTheSessionExpires(t *testing.T) {
 	const edit = "name: my-edit\ntitle: \"><marquee>"
 	for _, pattern := range allPatterns() {
 		if path, ok := strings.CutPrefix(pattern, "POST "); ok {
-			page := answer{html: post(path, "same-origin", edit, key)}
+			page := consolePage{html: post(path, "same-origin", edit, key)}
 			if page.field(t, "yaml") != edit || strings.Contains(page.html, "<marquee>") {
 				t.Errorf("%s does not return the input as text: %s", path, page.html)
 			}
@@ -73,7 +73,7 @@ func TestEveryFormKeepsItsInputAfterTheSessionExpires(t *testing.T) {
 }
 
 // Only the browser insists on a reason, because scripts may post the forms without one.
-func TestFormsAskForANonBlankReason(t *testing.T) {
+func TestOnlyBrowserRequiresNonBlankReason(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -92,7 +92,7 @@ func TestRefusedCLISignInCanBeCancelled(t *testing.T) {
 
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	mesh.SetConsoleRoles("owners: [dev/engineering], command_line: true")
-	user := stranger(t, mesh, mesh.In("eu-west"))
+	user := signedOutUser(t, mesh, mesh.In("eu-west"))
 	const state = "state=0123456789abcdef"
 	link := user.at.Console(adminsession.PathLogin + "?key=u-aaaaaaaaaaaaaaaa&port=4000&" + state)
 

@@ -15,7 +15,7 @@ import (
 )
 
 // pages loads path and follows its "next" links, and returns all pages.
-func (a *admin) pages(path string) (all []answer) {
+func (a *consoleUser) pages(path string) (all []consolePage) {
 	next := regexp.MustCompile(`rel="next" href="([^"]*)"`)
 	for len(all) < 10 {
 		all = append(all, a.get(path))
@@ -29,14 +29,14 @@ func (a *admin) pages(path string) (all []answer) {
 	return nil
 }
 
-func textOf(pages []answer) (text string) {
+func textOf(pages []consolePage) (text string) {
 	for _, p := range pages {
 		text += p.text
 	}
 	return text
 }
 
-func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
+func TestAuditLogShowsOneRowPerRequest(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -84,7 +84,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 		}
 	}
 
-	findsDaysAndExports(t, signIn(t, mesh, west, bob), user)
+	checkAuditDateSearchAndExport(t, signIn(t, mesh, west, bob), user)
 
 	refused := west.SignIn(ana).Visit(west, nodetest.FinanceHost, "/").Header.Get("X-Request-Id")
 	page := a.sees("/requests/"+refused, "Closest matching policy: allow rule 1 of billing", "by password")
@@ -98,10 +98,10 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 		heading = fmt.Sprintf(" %d requests were refused in the last hour", n)
 	}
 	a.sees("/", heading, "by "+ana)
-	onlyOwnersGetContent(t, a, edge, application.URL)
+	checkOnlyOwnersReadRecordings(t, a, edge, application.URL)
 }
 
-func TestLongListsHavePages(t *testing.T) {
+func TestLongListsArePaginated(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

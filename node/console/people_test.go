@@ -34,7 +34,7 @@ func startPeopleMesh(t *testing.T) *nodetest.Mesh {
 
 // blockMoreThanAPage blocks PREFIX/item-00 to PREFIX/item-50, and checks that the list at path shows each
 // of them on the right page.
-func (a *admin) blockMoreThanAPage(target iapmeshv1.RevokeTarget, prefix, path string) {
+func (a *consoleUser) blockMoreThanAPage(target iapmeshv1.RevokeTarget, prefix, path string) {
 	a.t.Helper()
 	var names []string
 	for i := range 51 {

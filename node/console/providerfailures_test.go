@@ -30,7 +30,7 @@ import (
 // Applications, the console and "iapmesh admin login" must handle each identity provider failure the same
 // way: they retry in the same cases, and an administrator can find the reason by the request ID on the
 // error page.
-func TestProviderFailuresAtEverySignIn(t *testing.T) {
+func TestProviderFailuresAreHandledAlikeAtEverySignIn(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -90,7 +90,7 @@ func TestProviderFailuresAtEverySignIn(t *testing.T) {
 	provider, west := useScriptedProvider(mesh), mesh.In("eu-west")
 
 	const cliLogin = adminsession.PathLogin + "?key=u-aaaaaaaaaaaaaaaa"
-	entrances := []struct{ name, origin, signIn, target string }{
+	entryPoints := []struct{ name, origin, signIn, target string }{
 		{"application", west.URL(nodetest.EchoHost, ""), "/.iapmesh/sign_in", "/whoami"},
 		{"console", west.Console(""), "/sign-in", "/keys"},
 		{"admin login", west.Console(""), "/sign-in", cliLogin},
@@ -98,15 +98,15 @@ func TestProviderFailuresAtEverySignIn(t *testing.T) {
 
 	requestID := regexp.MustCompile(`[0-9a-f-]{32,}`)
 	wantAudited := map[string]string{} // reasons by request ID
-	for _, at := range entrances {
+	for _, at := range entryPoints {
 		for _, tc := range cases {
 			t.Run(at.name+"/"+tc.name, func(t *testing.T) {
 				start := at.origin + at.target
 				if tc.otherAccount {
 					start = at.origin + at.signIn + "?account=other&rd=" + url.QueryEscape(at.target)
 				}
-				provider.follow(tc.script)
-				user := stranger(t, mesh, west)
+				provider.setScript(tc.script)
+				user := signedOutUser(t, mesh, west)
 				page := user.read(user.browser.Get(t.Context(), start))
 
 				wantPrompts := tc.prompts
@@ -170,7 +170,7 @@ type scriptedProvider struct {
 	prompts []string
 }
 
-func (p *scriptedProvider) follow(s providerScript) {
+func (p *scriptedProvider) setScript(s providerScript) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.script, p.prompts = s, nil

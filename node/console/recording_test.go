@@ -30,7 +30,7 @@ import (
 
 // checkOnlyOwnersReadRecordings records the arguments of an MCP call at edge, which is only a proxy, and
 // checks that only owners can read them.
-func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, application string) {
+func checkOnlyOwnersReadRecordings(t *testing.T, owner *consoleUser, edge *nodetest.Region, application string) {
 	t.Helper()
 	mesh, west := owner.mesh, owner.at
 	mesh.AwaitRollout(mesh.Apply(fmt.Sprintf("{kind: Route, name: tools, hosts: [echo.localhost], path: /tools, "+
@@ -74,7 +74,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	}
 
 	viewer := signIn(t, mesh, west, bob)
-	for who, link := range map[*admin]string{owner: path + `/recording"`, viewer: path + `"`} {
+	for who, link := range map[*consoleUser]string{owner: path + `/recording"`, viewer: path + `"`} {
 		list := who.sees("/recordings?route=tools&server=ECHO", "1 recording", "Tool echo.localhost",
 			id[:audit.ShortID],
 			"iapmesh get recordings --route tools --server ECHO")
@@ -104,7 +104,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	if page := viewer.sees(path, "owners can read it"); strings.Contains(page.text, "Show the recording") {
 		t.Errorf("a viewer is offered a link to the recording, want none: %s", page.text)
 	}
-	for _, page := range []answer{viewer.get(path + "/recording"), viewer.get(path + "/recording.cast")} {
+	for _, page := range []consolePage{viewer.get(path + "/recording"), viewer.get(path + "/recording.cast")} {
 		if page.StatusCode != http.StatusForbidden || !strings.Contains(page.text, "requires the role owner") {
 			t.Errorf("recording as a viewer: status = %s, want 403 requiring the role owner: %s", page.Status, page.text)
 		}
@@ -119,7 +119,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		"a viewer": {west, peer.ProtoConsole, viewer.token(), codes.PermissionDenied},
 		"a proxy":  {edge, peer.ProtoAudit, owner.token(), codes.PermissionDenied},
 	} {
-		stream, err := iapmeshv1.NewRecordingServiceClient(dial(t, steal(t, c.from), west, c.protocol)).ReadRecording(
+		stream, err := iapmeshv1.NewRecordingServiceClient(dial(t, stealIdentity(t, c.from), west, c.protocol)).ReadRecording(
 			metadata.AppendToOutgoingContext(t.Context(), session.MetadataKey, c.token),
 			&iapmeshv1.ReadRecordingRequest{RequestId: id[:audit.ShortID]})
 		if err == nil {
@@ -156,12 +156,12 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 			t.Errorf("no audit row about a read links to the request: %s", page.html)
 		}
 	}
-	aControlNodeRecordsEachReading(t, viewer, edge)
+	checkControlNodeRecordsEachRead(t, viewer, edge)
 }
 
 // checkControlNodeRecordsEachRead reads a recording as the CLI does, at an aggregator that is not a control
 // node. It stops the control node, so the mesh is unusable afterwards.
-func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.Region) {
+func checkControlNodeRecordsEachRead(t *testing.T, viewer *consoleUser, edge *nodetest.Region) {
 	t.Helper()
 	mesh, west := viewer.mesh, viewer.at
 	key := mesh.IssueKey("store", func(r *iapmeshv1.IssueKeyRequest) {
@@ -214,7 +214,7 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	}
 
 	for name, from := range map[string]*nodetest.Region{owner: edge, "nobody": store} {
-		_, err := iapmeshv1.NewReadingServiceClient(dial(t, steal(t, from), west, peer.ProtoMesh)).RecordReading(
+		_, err := iapmeshv1.NewReadingServiceClient(dial(t, stealIdentity(t, from), west, peer.ProtoMesh)).RecordReading(
 			t.Context(), &iapmeshv1.RecordReadingRequest{Admin: name, RequestId: "0123456789"})
 		if status.Code(err) != codes.PermissionDenied {
 			t.Errorf("RecordReading from node %s for administrator %s: got error %v, want PermissionDenied",

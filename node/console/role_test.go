@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestARoleMatchesInAnyLetterCaseIfTheProvidersGroupsDo(t *testing.T) {
+func TestRoleMatchingIgnoresCaseOnlyIfProviderDoes(t *testing.T) {
 	t.Parallel()
 	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 	node := &keyring.Node{ID: "n", State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleControl},

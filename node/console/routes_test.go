@@ -40,7 +40,7 @@ func allPatterns() (patterns []string) {
 }
 
 // Every page must be reachable by a link, and every link must lead to a page.
-func TestTheNavigationHasEveryList(t *testing.T) {
+func TestNavigationLinksMatchPages(t *testing.T) {
 	t.Parallel()
 	linked := map[string]bool{"/access/user": true, "/access/change": true, "/sessions/block": true} // reached through forms
 	linked["/access/new"], linked["/devices/block"], linked["/add-node"] = true, true, true          // reached through buttons
@@ -67,7 +67,7 @@ func TestTheNavigationHasEveryList(t *testing.T) {
 	}
 }
 
-func TestEveryRouteRequiresASessionAndRefusesForeignForms(t *testing.T) {
+func TestEveryRouteRequiresSessionAndRejectsCrossOriginForms(t *testing.T) {
 	t.Parallel()
 	view := webtest.NewRequest("/", nil, nil).View
 	view.Config.Settings = new(resource.Settings)

@@ -35,7 +35,7 @@ import (
 )
 
 // stealIdentity reads a node's keys from its data directory, as an attacker with access to the disk would.
-func steal(t *testing.T, r *nodetest.Region) *identity.Identity {
+func stealIdentity(t *testing.T, r *nodetest.Region) *identity.Identity {
 	t.Helper()
 	id, err := identity.Read(t.Context(), seal.Directory{Path: r.DataDir()})
 	if err != nil {
@@ -45,7 +45,7 @@ func steal(t *testing.T, r *nodetest.Region) *identity.Identity {
 }
 
 // forgeOwnerSession signs a console session with an owner's group, using the given node ID and key.
-func forge(t testing.TB, nodeID string, key ed25519.PrivateKey) string {
+func forgeOwnerSession(t testing.TB, nodeID string, key ed25519.PrivateKey) string {
 	t.Helper()
 	token, err := session.Sign(nodeID, key, session.TypeSession, console.Session{ID: "FORGED", Subject: "dev/thief",
 		Groups: []string{"dev/engineering"}, Revision: "1.1", Expires: time.Now().Add(time.Hour).Unix()})
@@ -76,21 +76,21 @@ func dial(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol
 }
 
 // trySuspendKey calls SuspendKey at a node, with a stolen node's certificate and the given session token.
-func suspends(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol, token string) error {
+func trySuspendKey(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol, token string) error {
 	t.Helper()
 	_, err := iapmeshv1.NewKeyServiceClient(dial(t, stolen, at, protocol)).SuspendKey(
 		metadata.AppendToOutgoingContext(t.Context(), session.MetadataKey, token), &iapmeshv1.SuspendKeyRequest{Key: "spare"})
 	return err
 }
 
-func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
+func TestStolenProxyCannotActAsAdministrator(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	west, edge := mesh.In("eu-west"), mesh.AddNode("edge", "proxy")
 	mesh.IssueKey("spare", nil)
-	proxy, control := steal(t, edge), steal(t, west)
+	proxy, control := stealIdentity(t, edge), stealIdentity(t, west)
 	owner := signIn(t, mesh, west, ana)
 
 	// Get the session that the proxy issues to an owner who opens an application through it.
@@ -102,23 +102,23 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 
 	for name, token := range map[string]string{
 		"an owner's session that the proxy made":        made.Value,
-		"signed with its node key":                      forge(t, proxy.NodeID, proxy.NodeKey()),
-		"signed with its session key":                   forge(t, proxy.NodeID, proxy.SessionKey()),
-		"signed in the name of the control node":        forge(t, control.NodeID, proxy.NodeKey()),
-		"signed with the session key of a node's proxy": forge(t, control.NodeID, control.SessionKey()),
+		"signed with its node key":                      forgeOwnerSession(t, proxy.NodeID, proxy.NodeKey()),
+		"signed with its session key":                   forgeOwnerSession(t, proxy.NodeID, proxy.SessionKey()),
+		"signed in the name of the control node":        forgeOwnerSession(t, control.NodeID, proxy.NodeKey()),
+		"signed with the session key of a node's proxy": forgeOwnerSession(t, control.NodeID, control.SessionKey()),
 	} {
-		thief := stranger(t, mesh, west).has(token)
+		thief := signedOutUser(t, mesh, west).withSession(token)
 		if thief.isSignedIn() || thief.posts("/keys/spare", "do", "suspend").StatusCode != http.StatusForbidden {
 			t.Errorf("%s: the console accepts the token, want it rejected", name)
 		}
 		// Even if a console accepted the token, the leader must reject it.
-		if err := suspends(t, control, west, peer.ProtoConsole, token); status.Code(err) != codes.Unauthenticated {
+		if err := trySuspendKey(t, control, west, peer.ProtoConsole, token); status.Code(err) != codes.Unauthenticated {
 			t.Errorf("%s: SuspendKey at the leader returned error %v, want Unauthenticated", name, err)
 		}
 	}
 
 	for _, protocol := range []string{peer.ProtoConsole, peer.ProtoAdmin, peer.ProtoMesh} {
-		if suspends(t, proxy, west, protocol, owner.token()) == nil {
+		if trySuspendKey(t, proxy, west, protocol, owner.token()) == nil {
 			t.Errorf("protocol %s: the leader accepted a proxy's call with an owner's session, want an error", protocol)
 		}
 	}
@@ -132,12 +132,12 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 
 	// The same forgery succeeds with a control node's key, which shows that the others failed because of their
 	// keys.
-	if err := suspends(t, control, west, peer.ProtoConsole, forge(t, control.NodeID, control.NodeKey())); err != nil {
+	if err := trySuspendKey(t, control, west, peer.ProtoConsole, forgeOwnerSession(t, control.NodeID, control.NodeKey())); err != nil {
 		t.Errorf("SuspendKey with a session signed by a control node's key: got error %v, want nil", err)
 	}
 }
 
-func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
+func TestStolenProxyCannotRenameAdministrators(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -146,7 +146,7 @@ func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
 	a, b := signIn(t, mesh, west, ana), signIn(t, mesh, west, bob)
 	subject := recorded(t, mesh, ana, "console.sign_in").Actor.Subject
 
-	leader := iapmeshv1.NewMeshServiceClient(dial(t, steal(t, edge), west, peer.ProtoMesh))
+	leader := iapmeshv1.NewMeshServiceClient(dial(t, stealIdentity(t, edge), west, peer.ProtoMesh))
 	invent := func(email string) error {
 		_, err := leader.KeepSignIn(t.Context(), &iapmeshv1.KeepSignInRequest{SignIn: &iapmeshv1.SignIn{
 			SessionId: "INVENTED", RenewalKey: strings.Repeat("k", 43), SignedInAt: timestamppb.Now(),
@@ -171,7 +171,7 @@ func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
 // A stolen proxy can redirect an owner's browser, and it sees the authorization code that returns to the
 // sign-in host. So it can obtain a code for the PKCE challenge and nonce of its own sign-in attempt at the
 // console. The console must reject that code.
-func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
+func TestConsoleRejectsAuthorizationCodeSentToProxy(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -181,7 +181,7 @@ func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
 		west.URL(nodetest.SignInHost, "/.iapmesh/callback"): false,
 		west.Console("/.iapmesh/callback"):                  true, // no proxy sees this callback
 	} {
-		thief := stranger(t, mesh, west)
+		thief := signedOutUser(t, mesh, west)
 		ask, err := url.Parse(thief.get("/").Header.Get("Location"))
 		if err != nil {
 			t.Fatal(err)
@@ -192,7 +192,7 @@ func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
 
 		// The owner's browser has no sign-in attempt with this state, so it stays at the URL that contains the
 		// code.
-		owner := stranger(t, mesh, west)
+		owner := signedOutUser(t, mesh, west)
 		landed := owner.read(owner.browser.SignIn(t.Context(), ask.String(), ana, mesh.Password(ana))).Request.URL
 		if landed.Query().Get("code") == "" {
 			t.Fatalf("the owner's browser ended at %s, want a URL with a code", landed)
@@ -206,14 +206,14 @@ func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
 	}
 }
 
-func TestTheSessionsOfAControlNodeEndWhenItIsRevoked(t *testing.T) {
+func TestRevokingControlNodeEndsItsSessions(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
-	a := stranger(t, mesh, mesh.In("eu-west"))
+	a := signedOutUser(t, mesh, mesh.In("eu-west"))
 	mesh.WithFollower(func(lost *nodetest.Region) error {
-		if !a.has(signIn(t, mesh, lost, ana).token()).isSignedIn() {
+		if !a.withSession(signIn(t, mesh, lost, ana).token()).isSignedIn() {
 			t.Fatal("the follower's session is rejected before the revocation, want it accepted")
 		}
 		return mesh.TryRevokeNode(lost.Config().Name)
@@ -232,7 +232,7 @@ func FuzzSession(f *testing.F) {
 		Config: &resource.Configuration{Settings: &resource.Settings{Console: resource.Console{Owners: []string{"dev/engineering"}}}},
 	}
 
-	good := forge(f, "n", key)
+	good := forgeOwnerSession(f, "n", key)
 	s, err := session.Verify(view, good, time.Now())
 	if err != nil {
 		f.Fatal(err)

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestApplicationPageStartsWithASummary(t *testing.T) {
+func TestApplicationPageStartsWithSummary(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

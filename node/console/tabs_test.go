@@ -22,12 +22,12 @@ func TestConcurrentSignInsInOneBrowser(t *testing.T) {
 	// callback signs in at the provider. It uses another browser, so that the code remains unused.
 	callback := func(t *testing.T, provider string) string {
 		t.Helper()
-		b := stranger(t, mesh, west)
+		b := signedOutUser(t, mesh, west)
 		return b.read(b.browser.SignIn(t.Context(), provider, ana, mesh.Password(ana))).Request.URL.RequestURI()
 	}
 
 	t.Run("each tab returns to its own page", func(t *testing.T) {
-		b := stranger(t, mesh, west)
+		b := signedOutUser(t, mesh, west)
 		pages := []string{"/nodes", "/users", "/audit"}
 		var callbacks []string
 		for _, page := range pages {
@@ -46,7 +46,7 @@ func TestConcurrentSignInsInOneBrowser(t *testing.T) {
 	})
 
 	t.Run("abandoned sign-ins do not exceed the header limit", func(t *testing.T) {
-		b := stranger(t, mesh, west)
+		b := signedOutUser(t, mesh, west)
 		var provider string
 		for i := range 100 {
 			got := b.get(fmt.Sprintf("/access/route/%0400d", i))
@@ -63,7 +63,7 @@ func TestConcurrentSignInsInOneBrowser(t *testing.T) {
 	})
 
 	t.Run("the single cookie of older nodes is written and read", func(t *testing.T) {
-		first, second := stranger(t, mesh, west), stranger(t, mesh, west)
+		first, second := signedOutUser(t, mesh, west), signedOutUser(t, mesh, west)
 		provider := first.get("/").Header.Get("Location")
 		cookie, ok := first.browser.Cookie(origin.String(), "__Host-iapmesh_console_attempt")
 		if !ok {

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestDurationsInSentences(t *testing.T) {
+func TestDurationsInSentencesAreHumanized(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
 		"in the last 15m0s.":      "in the last 15 minutes.",
@@ -33,7 +33,7 @@ func TestDurationsInSentences(t *testing.T) {
 	}
 }
 
-func TestCompactDurationsKeepTheResource(t *testing.T) {
+func TestCompactDurationsDoNotChangeResourceHash(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("f", []byte(`{kind: Route, name: r, hosts: [a.example.com], timeout: 90m,
   upstreams: [{url: "http://a"}], tags: {timeout: 2h0m0s}, allow: [{authenticated: true, mfa: 60m}]}`))

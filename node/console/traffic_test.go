@@ -32,13 +32,13 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
 		fmt.Sprintf(route, "limited", application.URL, "rate: 1/h")))
 	user, viewer := west.SignIn(ana), signIn(t, mesh, west, bob)
 
-	gets := func(path string, status int) {
+	awaitStatus := func(path string, status int) {
 		mesh.Eventually(path+" responds", func() bool { return user.Poll(west, nodetest.EchoHost, path) == status })
 	}
-	gets("/far/ok", http.StatusOK)
-	gets("/far/fail", http.StatusInsufficientStorage)
-	gets("/limited", http.StatusTooManyRequests)
-	gets("/limited", http.StatusTooManyRequests) // this refusal is only counted, not recorded individually
+	awaitStatus("/far/ok", http.StatusOK)
+	awaitStatus("/far/fail", http.StatusInsufficientStorage)
+	awaitStatus("/limited", http.StatusTooManyRequests)
+	awaitStatus("/limited", http.StatusTooManyRequests) // this refusal is only counted, not recorded individually
 	user.Visit(west, nodetest.FinanceHost, "/")
 
 	// A busy machine may have repeated requests, so the patterns accept higher counts.
@@ -81,7 +81,7 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
   host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI` + strings.Repeat("A", 43) + `}]}`))
 	viewer.sees("/audit?route=build&region=eu-west", "Clear the region filter")
 
-	if page := stranger(t, mesh, west).get("/access/route/far"); strings.Contains(page.text, "Traffic") {
+	if page := signedOutUser(t, mesh, west).get("/access/route/far"); strings.Contains(page.text, "Traffic") {
 		t.Errorf("traffic is shown without a console role: %s", page.text)
 	}
 
@@ -92,7 +92,7 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
 	}
 }
 
-func TestRouteWithoutTrafficSaysSo(t *testing.T) {
+func TestRoutePageShowsChartsOnlyWithTraffic(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

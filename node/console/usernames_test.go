@@ -22,7 +22,7 @@ func TestConsoleSupportsUsernames(t *testing.T) {
 	a.sees("/access/route/git", "Remote-User: username", "Sent without the provider")
 	a.sees("/access/providers", "usernames from addresses at example.com")
 
-	add := func(provider string) answer {
+	add := func(provider string) consolePage {
 		return a.posts("/access/new?type=web", "name", "wiki", "host", "wiki.example.com", "upstream", "10.0.0.5:80",
 			"provider", provider, "group", "everyone", "username_header", "X-WEBAUTH-USER")
 	}

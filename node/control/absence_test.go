@@ -19,28 +19,28 @@ import (
 
 const aDay = 24 * time.Hour
 
-func forHolidays(r *iapmeshv1.IssueKeyRequest) {
+func allowLongAbsence(r *iapmeshv1.IssueKeyRequest) {
 	r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "plant-*"
 	r.LeaveAfter = durationpb.New(100 * aDay)
 }
 
 // joinPrivateProxy joins a private proxy of the current release, without confirming the join.
-func (w *world) site(key keyring.ProvisioningSecret, name string) *joiner {
+func (w *fixture) joinPrivateProxy(key keyring.ProvisioningSecret, name string) *joiner {
 	w.t.Helper()
 	j := newJoiner(w.t, key, name, "plant")
 	j.body.Features = feature.Union(feature.All().Names(), []string{"selectors"}) // see nextRelease
-	must.Do(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
+	must.Do(w.t, errOf2(w.Provision.Join(w.t.Context(), j.attempt())))
 	return j
 }
 
 // absentSites joins private proxies and advances the clock by a day without their reports, so that they
 // expire.
-func (w *world) absentSites(names ...string) (sites []*joiner) {
+func (w *fixture) absentSites(names ...string) (sites []*joiner) {
 	w.t.Helper()
-	key := w.issue(forHolidays)
+	key := w.issue(allowLongAbsence)
 	for _, name := range names {
-		j := w.site(key, name)
-		must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+		j := w.joinPrivateProxy(key, name)
+		must.Do(w.t, errOf2(w.Provision.Confirm(w.t.Context(), j.id())))
 		sites = append(sites, j)
 	}
 
@@ -51,7 +51,7 @@ func (w *world) absentSites(names ...string) (sites []*joiner) {
 	return sites
 }
 
-func TestALongAbsenceNeedsItsFeatureOnAllNodes(t *testing.T) {
+func TestLongAbsenceRequiresFeatureOnAllNodes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -59,33 +59,33 @@ func TestALongAbsenceNeedsItsFeatureOnAllNodes(t *testing.T) {
 	w.runs(old, feature.All().Of("0.3"))
 
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)), Name: "plant"}
-	forHolidays(req)
+	allowLongAbsence(req)
 	_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", req)
 	w.wantOutdated("with a control node of 0.3", err, "feature "+feature.LongAbsence, "old")
 
 	w.runs(old, feature.All().Names())
-	w.issue(forHolidays)
+	w.issue(allowLongAbsence)
 	if !slices.Contains(w.view().FeaturesInUse(), feature.LongAbsence) {
 		t.Errorf("features in use = %v, want LongAbsence among them", w.view().FeaturesInUse())
 	}
 }
 
-func TestWhoReturnsAfter90Days(t *testing.T) {
+func TestOnlyTrustedProxiesCanReturnAfter90Days(t *testing.T) {
 	t.Parallel()
 	const returned = iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
 	ctx := txn.WithCaller(t.Context(), "admin/ana")
 	sites := w.absentSites("expired", "early", "deleted", "revoked", "quarantined", "leaves")
-	renew := func(j *joiner) error { return second(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
+	renew := func(j *joiner) error { return errOf2(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
 
-	unconfirmed := w.site(sites[0].secret, "enrolled")
-	must.Do(t, second(w.Provision.RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: "deleted"})))
+	unconfirmed := w.joinPrivateProxy(sites[0].secret, "enrolled")
+	must.Do(t, errOf2(w.Provision.RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: "deleted"})))
 	_, _, err := w.Provision.Revoke(ctx, "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "revoked"})
 	must.Do(t, err)
-	must.Do(t, second(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: "quarantined"})))
-	must.Do(t, second(w.Provision.Leave(ctx, sites[5].id())))
+	must.Do(t, errOf2(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: "quarantined"})))
+	must.Do(t, errOf2(w.Provision.Leave(ctx, sites[5].id())))
 	all := append(slices.Clone(sites), unconfirmed)
 
 	w.pass(5*aDay, all...)
@@ -128,10 +128,10 @@ func TestWhoReturnsAfter90Days(t *testing.T) {
 	w.awaitWarningOfKind(returned, "")
 }
 
-func TestAnAbsenceIsCountedDownAcrossLeaders(t *testing.T) {
+func TestAbsenceCountdownContinuesAcrossLeaders(t *testing.T) {
 	t.Parallel()
 	const silent = iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	w.runs(w.firstNode, feature.All().Names())
 	site := w.absentSites("plant-1")[0]
@@ -148,22 +148,22 @@ func TestAnAbsenceIsCountedDownAcrossLeaders(t *testing.T) {
 	nextLeader()
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting and will be considered gone in 10 days")
 	w.pass(10*aDay+time.Hour-time.Minute, site)
-	w.stay("a minute before", site)
+	w.wantStillTrusted("a minute before", site)
 
 	nextLeader()
 	w.awaitWarningOfKind(silent, "will be considered gone in 60 minutes")
 	w.pass(time.Hour-time.Second, site)
-	w.stay("before the new leader has listened for an hour", site)
+	w.wantStillTrusted("before the new leader has listened for an hour", site)
 
 	w.pass(time.Second, site)
 	w.eventually("the absent proxy has left the mesh", func() bool { return w.node(site).State == keyring.NodeLeft })
-	wantKind(t, "a return", second(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)), fault.Denied, "left")
+	wantKind(t, "a return", errOf2(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)), fault.Denied, "left")
 	if w.node(site).LeftByRule() {
 		t.Error("the proxy is marked as LeftByRule and would rejoin automatically, want it not to")
 	}
 }
 
-func TestNothingWaitsForAnAbsentNode(t *testing.T) {
+func TestRolloutAndKeyCleanupDoNotWaitForAbsentNode(t *testing.T) {
 	t.Parallel()
 	w := startNext(t)
 	site := w.absentSites("plant-1")[0]
@@ -181,9 +181,9 @@ func TestNothingWaitsForAnAbsentNode(t *testing.T) {
 		w.pass(3*time.Hour, site)
 		return len(w.view().Keyring.SigningKeysOf(site.id())) == 0
 	})
-	w.stay("meanwhile", site)
+	w.wantStillTrusted("meanwhile", site)
 
-	must.Do(t, second(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)))
+	must.Do(t, errOf2(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)))
 	w.eventually("the returned proxy is quarantined for lacking a feature", func() bool {
 		w.clock.advance(time.Second)
 		w.allNodesReport()
@@ -191,14 +191,14 @@ func TestNothingWaitsForAnAbsentNode(t *testing.T) {
 	})
 }
 
-func TestReportsDoNotProlongAnAbsence(t *testing.T) {
+func TestReportsWithoutRenewalDoNotExtendAbsence(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
 	site := w.absentSites("plant-1")[0]
 
 	w.pass(99*aDay - time.Minute) // the proxy keeps reporting, but never renews its certificate
-	w.stay("a minute before", site)
+	w.wantStillTrusted("a minute before", site)
 	w.pass(time.Minute)
 	w.settled()
 	if n := w.node(site); n.State != keyring.NodeLeft {
@@ -206,14 +206,14 @@ func TestReportsDoNotProlongAnAbsence(t *testing.T) {
 	}
 }
 
-func TestNeitherAReleaseNorARestoreEndsAnAbsence(t *testing.T) {
+func TestAbsenceSurvivesReleaseAndRestore(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
 	ctx := txn.WithCaller(t.Context(), "admin/ana")
 	sites := w.absentSites("off", "back")
 	off, back := sites[0], sites[1]
-	renew := func(j *joiner) error { return second(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
+	renew := func(j *joiner) error { return errOf2(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
 	wantStates := func(when string, ofOff, ofBack keyring.NodeState) {
 		t.Helper()
 		w.settled()
@@ -225,7 +225,7 @@ func TestNeitherAReleaseNorARestoreEndsAnAbsence(t *testing.T) {
 	w.pass(10*aDay, sites...)
 	must.Do(t, renew(back))
 	for _, j := range sites {
-		must.Do(t, second(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: j.id()})))
+		must.Do(t, errOf2(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: j.id()})))
 		w.eventually("the node is released from quarantine", func() bool {
 			resp, err := w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: j.id()})
 			if j == off && resp.GetNode().GetState() == iapmeshv1.NodeState_NODE_STATE_ACTIVE {

@@ -54,32 +54,32 @@ func (l *fullLog) Record(ctx context.Context, r *audit.Record) error {
 func (l *fullLog) Gap(string) { l.gaps.Add(1) }
 
 // withFullLog installs a fullLog. Call it before the fixture starts.
-func (w *world) withFullLog() *fullLog {
+func (w *fixture) withFullLog() *fullLog {
 	log := &fullLog{auditLog: w.auditLog}
 	w.configure(func(c *control.Config) { c.AuditLog = log })
 	return log
 }
 
-func (w *world) pendingRecords() []store.Entry {
+func (w *fixture) pendingRecords() []store.Entry {
 	w.t.Helper()
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixAuditPending)
 	must.Do(w.t, err)
 	return entries
 }
 
-func (w *world) awaitRecords() {
+func (w *fixture) awaitRecords() {
 	w.t.Helper()
 	w.eventually("no audit record is pending", func() bool { return len(w.pendingRecords()) == 0 })
 }
 
 // hasPendingRecord reports whether a transaction stores a pending audit record that contains text.
-func carries(t store.Txn, text string) bool {
+func hasPendingRecord(t store.Txn, text string) bool {
 	return slices.ContainsFunc(t.Puts, func(e store.Entry) bool {
 		return strings.HasPrefix(e.Key, state.PrefixAuditPending) && strings.Contains(string(e.Value), text)
 	})
 }
 
-func TestAChangeWithoutAnActionIsRefused(t *testing.T) {
+func TestChangeWithoutAuditActionIsRejected(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 
@@ -103,7 +103,7 @@ func TestAChangeWithoutAnActionIsRefused(t *testing.T) {
 // repeated without limit.
 func TestGrantIsRefusedIfItsRecordFitsOnlyWithoutRevision(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	w.lead(w.Controller)
 
@@ -114,15 +114,15 @@ func TestGrantIsRefusedIfItsRecordFitsOnlyWithoutRevision(t *testing.T) {
 	wantKind(t, "set a secret", w.setSecret("two", []byte("x")), fault.Exhausted, "nothing was done")
 }
 
-func TestAChangeAndItsRecordExistTogetherWheneverTheLeaderEnds(t *testing.T) {
+func TestChangeAndAuditRecordAreAtomicAcrossLeaderFailure(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	stop := w.lead(w.Controller)
 
 	for name, committed := range map[string]bool{"lost": false, "kept": true} {
-		w.engine.setSpoil(func(c store.Txn) (bool, error) {
-			if !carries(c, name) {
+		w.engine.setCommitHook(func(c store.Txn) (bool, error) {
+			if !hasPendingRecord(c, name) {
 				return false, nil
 			}
 			log.full.Store(true) // keep this leader from writing any more records
@@ -135,7 +135,7 @@ func TestAChangeAndItsRecordExistTogetherWheneverTheLeaderEnds(t *testing.T) {
 	}
 
 	stop()
-	w.engine.setSpoil(nil)
+	w.engine.setCommitHook(nil)
 	log.full.Store(false)
 	w.configure(func(*control.Config) {})
 	w.start().awaitRecords()
@@ -149,11 +149,11 @@ func TestAChangeAndItsRecordExistTogetherWheneverTheLeaderEnds(t *testing.T) {
 	}
 }
 
-func TestALeaderWritesARecordOnceAlsoIfItCannotDeleteIt(t *testing.T) {
+func TestPendingRecordIsWrittenOnceDespiteFailedDeletes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	var failures atomic.Int64
-	w.engine.setSpoil(func(c store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(c store.Txn) (bool, error) {
 		if len(c.Deletes) > 0 && failures.Add(1) <= 3 {
 			return false, store.ErrInDoubt
 		}
@@ -167,9 +167,9 @@ func TestALeaderWritesARecordOnceAlsoIfItCannotDeleteIt(t *testing.T) {
 	}
 }
 
-func TestAnApplyIsRecordedBeforeProvidersAreAsked(t *testing.T) {
+func TestApplyIsRecordedBeforeProvidersAreChecked(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	records := -1
 	w.configure(func(c *control.Config) {
 		c.CheckProvider = func(context.Context, *resource.IdentityProvider, []string) []string {
@@ -178,16 +178,16 @@ func TestAnApplyIsRecordedBeforeProvidersAreAsked(t *testing.T) {
 		}
 	})
 
-	must.Do(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "{kind: Temp")[0]+
+	must.Do(t, errOf2(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "{kind: Temp")[0]+
 		"{kind: Route, name: a, hosts: [a.example.com], upstreams: [{url: 'http://127.0.0.1:1'}]}"))))
 	if records != 1 {
 		t.Errorf("apply records at the time of the provider check = %d, want 1", records)
 	}
 }
 
-func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
+func TestDelayedRecordKeepsItsTimeAndRevision(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	w.start()
 
@@ -218,12 +218,12 @@ func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
 	w.eventually("the status no longer warns about the spool", func() bool { return !warns("spool") })
 }
 
-func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
+func TestTooManyPendingRecordsBecomeGap(t *testing.T) {
 	t.Parallel()
 	for by, repeated := range map[string]string{"node/px": "revoke.session", "admin/script": "apply"} {
 		t.Run(repeated, func(t *testing.T) {
 			t.Parallel()
-			w := newWorld(t)
+			w := newFixture(t)
 			log := w.withFullLog()
 			log.full.Store(true)
 			w.start()
@@ -231,7 +231,7 @@ func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 			must.Do(t, revokeUser(w, "eve"))
 			csr, err := keyring.NewCSR(newKey(t))
 			must.Do(t, err)
-			must.Do(t, second(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(),
+			must.Do(t, errOf2(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(),
 				&iapmeshv1.RecoverOwnerRequest{Name: "rescue", Csr: csr})))
 
 			const times = 1100
@@ -261,7 +261,7 @@ func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 
 // floodPending stores the given number of copies of a pending record, ordered after all other pending
 // records.
-func (w *world) floodPending(times int, r audit.Record) {
+func (w *fixture) floodPending(times int, r audit.Record) {
 	value, err := proto.Marshal(wrapperspb.Bytes(r.AppendJSON(nil)))
 	must.Do(w.t, err)
 	var flood []store.Entry
@@ -274,9 +274,9 @@ func (w *world) floodPending(times int, r audit.Record) {
 	}
 }
 
-func TestWhatCannotBeKeptIsAGap(t *testing.T) {
+func TestDamagedOrRejectedRecordBecomesGap(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	w.start().write(store.Entry{Key: state.PrefixAuditPending + "damaged", Value: []byte("\xff")})
 	w.awaitRecords()
@@ -288,7 +288,7 @@ func TestWhatCannotBeKeptIsAGap(t *testing.T) {
 	}
 }
 
-func TestARecordFitsBesideTheLargestChange(t *testing.T) {
+func TestAuditRecordFitsWithLargestChange(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	_, err := w.Act(t.Context(), "change", func(t *txn.Tx) error {
@@ -303,15 +303,15 @@ func TestARecordFitsBesideTheLargestChange(t *testing.T) {
 	}
 }
 
-func TestOnlyADeletionThatLetsNobodyInWorksWithoutRoom(t *testing.T) {
+func TestFullAuditLogAllowsOnlyDeletionsThatGrantNoAccess(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 
 	route := func(name, more string) string {
 		return fmt.Sprintf("---\n{kind: Route, name: %s, upstreams: [{url: 'http://127.0.0.1:1'}], %s}\n", name, more)
 	}
-	must.Do(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "---\n{kind: Temp")[0]+
+	must.Do(t, errOf2(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "---\n{kind: Temp")[0]+
 		route("alone", "hosts: [alone.example.com]")+route("site", "hosts: [site.example.com]")+
 		route("admin", "hosts: [site.example.com], path: /admin")+
 		route("all", "hosts: ['*.apps.example.com']")+route("one", "hosts: [one.apps.example.com]")+
@@ -335,9 +335,9 @@ func TestOnlyADeletionThatLetsNobodyInWorksWithoutRoom(t *testing.T) {
 	}
 }
 
-func TestStricterRulesOfARouteNeedNoRoom(t *testing.T) {
+func TestFullAuditLogAllowsStricterRouteRules(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	w.start()
 
@@ -346,7 +346,7 @@ func TestStricterRulesOfARouteNeedNoRoom(t *testing.T) {
 		a, b  = "{anyone: true, paths: [/a/]}", "{anyone: true, paths: [/b/]}"
 		x, y  = "{paths: [/a/x/]}", "{paths: [/a/y/]}"
 	)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, route+"allow: ["+a+", "+b+"]\ndeny: ["+x+"]"))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, route+"allow: ["+a+", "+b+"]\ndeny: ["+x+"]"))))
 
 	log.full.Store(true)
 	for _, tc := range []struct {
@@ -368,9 +368,9 @@ func TestStricterRulesOfARouteNeedNoRoom(t *testing.T) {
 	}
 }
 
-func TestACertificateIsStoredWithItsRecordAlsoWithoutRoom(t *testing.T) {
+func TestCertificateIsStoredAndRecordedDespiteFullAuditLog(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	log.full.Store(true)
 	w.start()
@@ -387,11 +387,11 @@ func TestACertificateIsStoredWithItsRecordAlsoWithoutRoom(t *testing.T) {
 	}
 }
 
-func TestAnActionOfSeveralCommitsHasOneRecordOfWhatWasDone(t *testing.T) {
+func TestMultiCommitActionHasOneRecordOfCompletedWork(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	w.engine.setSpoil(func(c store.Txn) (bool, error) {
-		if carries(c, "a b c") {
+	w.engine.setCommitHook(func(c store.Txn) (bool, error) {
+		if hasPendingRecord(c, "a b c") {
 			return false, store.ErrInDoubt
 		}
 		return false, nil

@@ -17,18 +17,18 @@ import (
 )
 
 // reportFrom delivers a report in which the node advertises the given addresses.
-func (w *world) reportFrom(j *joiner, a keyring.Addresses) {
+func (w *fixture) reportFrom(j *joiner, a keyring.Addresses) {
 	w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision),
 		Addresses: state.AddressesProto(a)})
 }
 
-func (e *electorate) get(id string) rollout.Voter {
+func (e *fakeVoters) get(id string) rollout.Voter {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return e.members[id]
 }
 
-func (e *electorate) silence(id string, d time.Duration) {
+func (e *fakeVoters) silence(id string, d time.Duration) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	v := e.members[id]
@@ -36,24 +36,24 @@ func (e *electorate) silence(id string, d time.Duration) {
 	e.members[id] = v
 }
 
-func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
+func TestNodeRecordsFollowReportedAddresses(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	e := &electorate{members: map[string]rollout.Voter{}}
+	w := newFixture(t)
+	e := &fakeVoters{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
 
-	votes, follows := w.joined(w.boot, "votes", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot,
+	voterNode, nonVoterNode := w.joined(w.boot, "votes", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot,
 		"follows", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	proxy, other := w.joined(w.boot, "proxy", "eu-west"), w.joined(w.boot, "other", "eu-west")
-	for _, j := range []*joiner{votes, follows} {
+	for _, j := range []*joiner{voterNode, nonVoterNode} {
 		w.eventually("the control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 	}
-	must.Do(t, e.set(votes.id(), "127.0.0.1:9", true))
+	must.Do(t, e.set(voterNode.id(), "127.0.0.1:9", true))
 	before := w.node(other).Addresses
 
-	for i, j := range []*joiner{votes, follows, proxy} {
+	for i, j := range []*joiner{voterNode, nonVoterNode, proxy} {
 		to := keyring.Addresses{Mesh: fmt.Sprintf("10.0.0.%d:7443", i), Gossip: fmt.Sprintf("10.0.0.%d:7444", i),
 			Proxy: "login.example.com:443"}
 		w.reportFrom(j, to)
@@ -61,7 +61,7 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 	}
 
 	w.eventually("the Raft configuration has the new addresses", func() bool {
-		a, b := e.get(votes.id()), e.get(follows.id())
+		a, b := e.get(voterNode.id()), e.get(nonVoterNode.id())
 		return a.Address == "10.0.0.0:7443" && a.Voter && b.Address == "10.0.0.1:7443" && !b.Voter
 	})
 	if got := w.node(other).Addresses; got != before {
@@ -91,7 +91,7 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 	w.eventually("the node's record has the last reported addresses", func() bool { return w.node(proxy).Addresses == last })
 }
 
-func TestWhatANodeMayNotReportAsItsAddress(t *testing.T) {
+func TestInvalidReportedAddressesAreIgnored(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "n", "eu-west")
@@ -115,10 +115,10 @@ func TestWhatANodeMayNotReportAsItsAddress(t *testing.T) {
 
 // A voter may report to the leader although the leader cannot reach it. Such a voter does not count toward
 // quorum.
-func TestAVoterOutOfReachIsNoVote(t *testing.T) {
+func TestUnreachableVoterDoesNotCountTowardQuorum(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	e := &electorate{members: map[string]rollout.Voter{}}
+	w := newFixture(t)
+	e := &fakeVoters{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
@@ -142,7 +142,7 @@ func TestAVoterOutOfReachIsNoVote(t *testing.T) {
 		}
 	}
 
-	wantKind(t, "take the other vote", second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
+	wantKind(t, "take the other vote", errOf2(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "near", Reason: "odd"})),
 		fault.Denied, "leave 1 live, but quorum requires 2")
 	_, err = w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{To: "out"})

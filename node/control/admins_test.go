@@ -22,7 +22,7 @@ func adminRequest(t testing.TB, name string) *iapmeshv1.IssueAdminRequest {
 	return &iapmeshv1.IssueAdminRequest{Name: name, Csr: csr}
 }
 
-func TestAdministratorsComeAndGo(t *testing.T) {
+func TestIssueAndRevokeAdministrators(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 
@@ -107,7 +107,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	}
 }
 
-func TestTheLastAdministratorStays(t *testing.T) {
+func TestLastValidOwnerCannotBeRevoked(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.clock.advance(keyring.AdminLife / 2)

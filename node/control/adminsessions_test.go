@@ -17,7 +17,7 @@ import (
 	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func (w *callWorld) enableAdminLogin() {
+func (w *rpcFixture) enableAdminLogin() {
 	must.Do(w.t, w.handlers["SetSecret"](w.t.Context(), &v1.SetSecretRequest{Name: "sso", Value: []byte("x")}))
 	must.Do(w.t, w.handlers["Apply"](w.t.Context(), apply(w.t, `
 {kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com,
@@ -26,9 +26,9 @@ func (w *callWorld) enableAdminLogin() {
 {kind: IdentityProvider, name: sso, oidc: {issuer: 'https://127.0.0.1:1', client_id: a, client_secret: {secret: sso}}}`)))
 }
 
-func (w *callWorld) adminLogin(ctx context.Context, subject string) error {
+func (w *rpcFixture) adminLogin(ctx context.Context, subject string) error {
 	until := state.Stamp(w.Now().Add(time.Hour))
-	return second(w.Provision.BeginAdminSession(ctx, w.firstNode.id(), &v1.BeginAdminSessionRequest{
+	return errOf2(w.Provision.BeginAdminSession(ctx, w.firstNode.id(), &v1.BeginAdminSessionRequest{
 		Csr: must.Get(keyring.NewCSR(newKey(w.t))),
 		Session: &v1.AdminSession{Subject: subject, Groups: []string{"sso/platform"}, ExpiresAt: until,
 			Revision: state.RevisionProto(w.Source.Revision()), ProofDigest: []byte(rand.Text()), ProofExpiresAt: until},
@@ -49,7 +49,7 @@ func TestAdminSessionsAreLimitedPerSubject(t *testing.T) {
 	must.Do(t, w.adminLogin(t.Context(), "sso/bob"))
 }
 
-func TestAdminSessionCannotLiftBlockThatOvertakesItsRequest(t *testing.T) {
+func TestAdminBlockedMidRequestCannotLiftOwnBlock(t *testing.T) {
 	t.Parallel()
 	w := startCalls(t)
 	errBlocked := errors.New("blocked")

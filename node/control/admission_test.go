@@ -25,7 +25,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestJoinMakesANode(t *testing.T) {
+func TestJoinEnrollsNode(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := newJoiner(t, w.boot, "web-1", "us-east")
@@ -63,16 +63,16 @@ func TestJoinMakesANode(t *testing.T) {
 }
 
 // Until the provisioning key's signature is verified, every refusal has the same text and writes nothing.
-func TestWhoCannotSignLearnsNothing(t *testing.T) {
+func TestUnauthenticatedJoinsGetIdenticalErrors(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	strange, err := keyring.GenerateKey(w.pin, nil)
+	unknownKey, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)
 
 	before := w.view().Revision
 	answers := map[string]bool{}
 	for name, a := range map[string]func() provision.JoinAttempt{
-		"an unknown key": func() provision.JoinAttempt { return newJoiner(t, strange, "x", "eu-west").attempt() },
+		"an unknown key": func() provision.JoinAttempt { return newJoiner(t, unknownKey, "x", "eu-west").attempt() },
 		"another connection": func() provision.JoinAttempt {
 			a := newJoiner(t, w.boot,
 				"x", "eu-west").attempt()
@@ -112,7 +112,7 @@ func TestWhoCannotSignLearnsNothing(t *testing.T) {
 			return a
 		},
 		"a key that it names": func() provision.JoinAttempt {
-			j := newJoiner(t, strange, "x", "eu-west")
+			j := newJoiner(t, unknownKey, "x", "eu-west")
 			j.body.KeyId = w.boot.ID()
 			return j.attempt()
 		},
@@ -132,7 +132,7 @@ func TestWhoCannotSignLearnsNothing(t *testing.T) {
 	}
 }
 
-func TestWhoSignsIsToldTheRule(t *testing.T) {
+func TestAuthenticatedJoinRefusalsNameTheReason(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	other := w.joined(w.boot, "other", "eu-west")
@@ -147,8 +147,8 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 	own := func(j *joiner, to func(*joiner)) func() provision.JoinAttempt {
 		return func() provision.JoinAttempt { to(j); return j.attempt() }
 	}
-	nobody := func(*joiner) {}
-	spoil := func(to func(*provision.JoinAttempt)) func() provision.JoinAttempt {
+	unchanged := func(*joiner) {}
+	tampered := func(to func(*provision.JoinAttempt)) func() provision.JoinAttempt {
 		return func() provision.JoinAttempt {
 			a := newJoiner(t, plain, "fresh",
 				"eu-west").attempt()
@@ -188,16 +188,16 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 			"roles"},
 		"a role to come": {change(plain, func(j *joiner) { j.body.Roles = []iapmeshv1.Role{99} }),
 			fault.Invalid, "roles"},
-		"another region":  {change(regional, nobody), fault.Denied, "regions: eu-west"},
-		"another address": {change(nearby, nobody), fault.Denied, "source_cidrs: 192.0.2.7"},
+		"another region":  {change(regional, unchanged), fault.Denied, "regions: eu-west"},
+		"another address": {change(nearby, unchanged), fault.Denied, "source_cidrs: 192.0.2.7"},
 		"an address in IPv6 clothes": {change(nearby,
 			func(j *joiner) { j.source = netip.MustParseAddr("::ffff:192.0.2.7") }), fault.Denied,
 			"source_cidrs: 192.0.2.7"},
-		"too early":        {change(later, nobody), fault.Denied, "not_before"},
-		"too many at once": {change(single, nobody), fault.Exhausted, "max_active: 1 nodes of 1 are active"},
-		"a revoked key":    {change(revoked, nobody), fault.Denied, "revoked at"},
-		"a rotated key":    {change(rotated, nobody), fault.Denied, "use its successor"},
-		"a suspended key":  {change(suspended, nobody), fault.Denied, "suspended"},
+		"too early":        {change(later, unchanged), fault.Denied, "not_before"},
+		"too many at once": {change(single, unchanged), fault.Exhausted, "max_active: 1 nodes of 1 are active"},
+		"a revoked key":    {change(revoked, unchanged), fault.Denied, "revoked at"},
+		"a rotated key":    {change(rotated, unchanged), fault.Denied, "use its successor"},
+		"a suspended key":  {change(suspended, unchanged), fault.Denied, "suspended"},
 		"a name that is taken": {change(plain, func(j *joiner) { j.body.Name = "other" }), fault.Conflict,
 			`name "other" belongs to node ` + other.id()},
 		"a name that a key could take over": {change(plain, func(j *joiner) { j.body.Name = "other" }), fault.Conflict,
@@ -217,22 +217,22 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 		"somebody else's session key": {change(plain,
 			func(j *joiner) { j.body.SessionPublicKey = other.body.SessionPublicKey }), fault.Unauthenticated,
 			"session key"},
-		"signatures swapped": {spoil(func(a *provision.JoinAttempt) {
+		"signatures swapped": {tampered(func(a *provision.JoinAttempt) {
 			a.Request.NodeSignature, a.Request.SessionSignature = a.Request.SessionSignature, a.Request.NodeSignature
 		}), fault.Unauthenticated, "node key"},
-		"no session signature": {spoil(
+		"no session signature": {tampered(
 			func(a *provision.JoinAttempt) { a.Request.SessionSignature = nil }), fault.Unauthenticated, "session key"},
 		"one key for two": {change(plain,
 			func(j *joiner) { j.session = j.node; j.body.SessionPublicKey = public(j.node) }), fault.Invalid,
 			"must be different"},
-		"the provisioning key's own": {change(plain, func(j *joiner) { j.use(plain.PrivateKey()) }),
+		"the provisioning key's own": {change(plain, func(j *joiner) { j.useNodeKey(plain.PrivateKey()) }),
 			fault.Conflict, "it is a provisioning key"},
-		"a node's key, another join id": {change(plain, func(j *joiner) { j.use(other.node) }), fault.Conflict,
+		"a node's key, another join id": {change(plain, func(j *joiner) { j.useNodeKey(other.node) }), fault.Conflict,
 			"join again"},
 		"a node's key as session key": {change(plain,
 			func(j *joiner) { j.session = other.node; j.body.SessionPublicKey = public(other.node) }), fault.Conflict,
 			"session key: it is a node's"},
-		"a session key as node key": {change(plain, func(j *joiner) { j.use(other.session) }), fault.Conflict,
+		"a session key as node key": {change(plain, func(j *joiner) { j.useNodeKey(other.session) }), fault.Conflict,
 			"node key: it is a session key"},
 		"a session key for a second time": {change(plain,
 			func(j *joiner) { j.session = other.session; j.body.SessionPublicKey = public(other.session) }),
@@ -258,7 +258,7 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 }
 
 // useNodeKey replaces the joiner's node key and its CSR.
-func (j *joiner) use(key []byte) {
+func (j *joiner) useNodeKey(key []byte) {
 	j.t.Helper()
 	j.node = key
 	var err error
@@ -267,7 +267,7 @@ func (j *joiner) use(key []byte) {
 }
 
 // suspend suspends a key by writing its record directly, with the same result as an operator's command.
-func (w *world) suspend(id string) {
+func (w *fixture) suspend(id string) {
 	w.t.Helper()
 	k, err := keyring.SuspendKey(*w.key(id), "while we look")
 	must.Do(w.t, err)
@@ -275,7 +275,7 @@ func (w *world) suspend(id string) {
 }
 
 // write commits entries directly to the store, bypassing the controller, and waits until the view has them.
-func (w *world) write(entries ...store.Entry) {
+func (w *fixture) write(entries ...store.Entry) {
 	w.t.Helper()
 	at, err := w.engine.Commit(w.t.Context(), store.Txn{Puts: entries})
 	must.Do(w.t, err)
@@ -283,7 +283,7 @@ func (w *world) write(entries ...store.Entry) {
 	must.Do(w.t, err)
 }
 
-func TestAnAdministratorsKeyJoinsNothing(t *testing.T) {
+func TestAdministratorKeyCannotBeNodeKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := newKey(t)
@@ -292,12 +292,12 @@ func TestAnAdministratorsKeyJoinsNothing(t *testing.T) {
 	w.write(state.PutAdmin(&admin))
 
 	j := newJoiner(t, w.boot, "x", "eu-west")
-	j.use(key)
+	j.useNodeKey(key)
 	_, err = w.Provision.Join(t.Context(), j.attempt())
 	wantKind(t, "an administrator's key", err, fault.Conflict, "it is an administrator's")
 }
 
-func TestALostAnswerIsAskedForAgain(t *testing.T) {
+func TestRepeatedJoinIsIdempotent(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
@@ -338,12 +338,12 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 
 // The commit succeeds but its result is lost. Repeating the join must return the same node without using
 // the key again.
-func TestACommitInDoubtBurnsNothing(t *testing.T) {
+func TestJoinRetryAfterUncertainCommitUsesKeyOnce(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	j := newJoiner(t, secret, "web-1", "eu-west")
-	w.engine.setSpoil(func(txn store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(txn store.Txn) (bool, error) {
 		if slices.ContainsFunc(txn.Puts, func(e store.Entry) bool { return e.Key == state.NodePath(j.id()) }) {
 			return true, fmt.Errorf("the connection broke: %w", store.ErrInDoubt)
 		}
@@ -355,7 +355,7 @@ func TestACommitInDoubtBurnsNothing(t *testing.T) {
 		t.Fatalf("Join: got error %v, want ErrInDoubt", err)
 	}
 
-	w.engine.setSpoil(nil)
+	w.engine.setCommitHook(nil)
 	answer, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
 	if answer.NodeId != j.id() || w.key(secret.ID()).Uses != 1 {
@@ -364,7 +364,7 @@ func TestACommitInDoubtBurnsNothing(t *testing.T) {
 	}
 }
 
-func TestTenRaceForThreeUses(t *testing.T) {
+func TestConcurrentJoinsRespectMaxUses(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(3) })
@@ -396,7 +396,7 @@ func TestTenRaceForThreeUses(t *testing.T) {
 }
 
 // Unique names and max_active are constraints across many records, and must hold under concurrent joins.
-func TestRacersShareNoNameAndNoPlace(t *testing.T) {
+func TestConcurrentJoinsRespectMaxActiveAndUniqueNames(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 2 })
@@ -419,7 +419,7 @@ func TestRacersShareNoNameAndNoPlace(t *testing.T) {
 	}
 }
 
-func TestAnUnconfirmedJoinReturnsItsUse(t *testing.T) {
+func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
@@ -442,7 +442,7 @@ func TestAnUnconfirmedJoinReturnsItsUse(t *testing.T) {
 	w.joined(secret, "web-1", "eu-west") // the use and the name are free again
 }
 
-func TestConfirmRenewLeave(t *testing.T) {
+func TestNodeConfirmsRenewsAndLeaves(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "eu-west")
@@ -472,7 +472,7 @@ func TestConfirmRenewLeave(t *testing.T) {
 
 	_, err = w.Provision.Leave(t.Context(), j.id())
 	must.Do(t, err)
-	must.Do(t, second(w.Provision.Leave(t.Context(), j.id()))) // a retry, as after a lost response
+	must.Do(t, errOf2(w.Provision.Leave(t.Context(), j.id()))) // a retry, as after a lost response
 	if n := w.node(j); n.State != keyring.NodeLeft || n.Reason != "left" {
 		t.Errorf("node record = %+v, want it left with the reason \"left\"", n)
 	}
@@ -492,7 +492,7 @@ func TestConfirmRenewLeave(t *testing.T) {
 	wantKind(t, "the last control node leaves", err, fault.Denied, "add control nodes first")
 }
 
-func TestASilentNodeLapsesDepartsAndComesBack(t *testing.T) {
+func TestSilentNodeExpiresThenRecoversOrLeaves(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j, gone := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "eu-west")
@@ -518,9 +518,9 @@ func TestASilentNodeLapsesDepartsAndComesBack(t *testing.T) {
 	}
 }
 
-func TestOnlyTheLeaderWrites(t *testing.T) {
+func TestNonLeaderRejectsCallsAndNamesLeader(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t) // this node is not the leader
+	w := newFixture(t) // this node is not the leader
 	w.eventually("the first view is available", func() bool { return w.view() != nil })
 	before := w.view().Revision
 
@@ -556,15 +556,15 @@ func TestOnlyTheLeaderWrites(t *testing.T) {
 		}
 	}
 
-	if w.view().Revision != before || !strings.Contains(second(w.RequireLeader()).Error(), "n-other") {
-		t.Errorf("the follower wrote to the state, or RequireLeader = %v does not name n-other", second(w.RequireLeader()))
+	if w.view().Revision != before || !strings.Contains(errOf2(w.RequireLeader()).Error(), "n-other") {
+		t.Errorf("the follower wrote to the state, or RequireLeader = %v does not name n-other", errOf2(w.RequireLeader()))
 	}
 }
 
 // A new leader whose clock is behind must not write timestamps earlier than its predecessor's.
-func TestTimesNeverGoBack(t *testing.T) {
+func TestTimestampsNeverGoBackwards(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	created := w.clock.now()
 	w.clock.advance(-time.Hour)
 	w.start()

@@ -13,9 +13,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestEachCallOfAnAdministratorIsChecked(t *testing.T) {
+func TestInterceptorChecksCallerAndLeadership(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	call := func(method string, refusal error) (by string, err error) {
 		check := &control.Administrators{Controller: w.Controller,
 			Caller: func(context.Context) (control.Administrator, error) {

@@ -34,7 +34,7 @@ func (w *editorWorld) duringReview(f func(review int)) (reviews *int) {
 
 		ctx, cancel := context.WithTimeout(w.t.Context(), patience)
 		defer cancel()
-		must.Do(w.t, second(w.Act(ctx, "take the write lock", func(*txn.Tx) error { return nil })))
+		must.Do(w.t, errOf2(w.Act(ctx, "take the write lock", func(*txn.Tx) error { return nil })))
 
 		*reviews++
 		f(*reviews)
@@ -56,7 +56,7 @@ func TestReviewDoesNotHoldWriteLock(t *testing.T) {
 	}
 }
 
-func TestOvertakenChangeIsReviewedAgain(t *testing.T) {
+func TestEditorChangeIsReviewedAgainAfterConcurrentChange(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	reviews := w.duringReview(func(n int) {
@@ -71,7 +71,7 @@ func TestOvertakenChangeIsReviewedAgain(t *testing.T) {
 	}
 }
 
-func TestCommitChecksChangesDuringReview(t *testing.T) {
+func TestCommitDetectsChangesMadeDuringReview(t *testing.T) {
 	t.Parallel()
 	owner := func(yaml string) func(*editorWorld) { return func(w *editorWorld) { w.ownerApplies(yaml) } }
 	join := func(w *editorWorld) {
@@ -97,12 +97,12 @@ func TestCommitChecksChangesDuringReview(t *testing.T) {
 
 			req := apply(t, shopRoute("web", allowSales))
 			req.Base = map[string][]byte{"Route/shop.web": nil}
-			wantKind(t, "the editor's change", second(w.send(req)), tc.want, says)
+			wantKind(t, "the editor's change", errOf2(w.send(req)), tc.want, says)
 		})
 	}
 }
 
-func TestReviewStopsWhenCallerLeaves(t *testing.T) {
+func TestReviewStopsWhenCallerCancels(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 
@@ -127,7 +127,7 @@ func TestReviewStopsWhenCallerLeaves(t *testing.T) {
 			t.Errorf("dry run = %v: got error %v, want context.Canceled", req.DryRun, err)
 		}
 	}
-	wantKind(t, "a caller who waits", second(w.send(req)), fault.Invalid, "matches no request")
+	wantKind(t, "a caller who waits", errOf2(w.send(req)), fault.Invalid, "matches no request")
 
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -145,12 +145,12 @@ func TestRevocationPreviewsDoNotTakeWriteLock(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 
-	must.Do(t, second(w.Act(ctx, "hold the write lock", func(*txn.Tx) error {
+	must.Do(t, errOf2(w.Act(ctx, "hold the write lock", func(*txn.Tx) error {
 		_, _, err := w.Provision.PreviewKeyRevocation(ctx, "admin/ana",
 			&v1.RevokeKeyRequest{Key: key.ID(), Cascade: v1.Cascade_CASCADE_KILL})
 		if err != nil {
 			return err
 		}
-		return second(w.Provision.PreviewNodeRevocation(ctx, &v1.PreviewNodeRevocationRequest{Node: node.id()}))
+		return errOf2(w.Provision.PreviewNodeRevocation(ctx, &v1.PreviewNodeRevocationRequest{Node: node.id()}))
 	})))
 }

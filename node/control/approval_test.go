@@ -15,23 +15,23 @@ import (
 
 // If a key needed a second administrator's approval, so does its successor, whatever the Settings say by
 // then. Otherwise one administrator could bypass the approval by rotating the key.
-func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
+func TestSuccessorKeyInheritsApprovalRequirement(t *testing.T) {
 	t.Parallel()
-	for name, issue := range map[string]func(w *world) keyring.ProvisioningSecret{
-		"as was asked": func(w *world) keyring.ProvisioningSecret {
+	for name, issue := range map[string]func(w *fixture) keyring.ProvisioningSecret{
+		"as was asked": func(w *fixture) keyring.ProvisioningSecret {
 			return w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 				grantsControl(r)
 				r.Name, r.NeedsApproval = "controls",
 					true
 			})
 		},
-		"as was asked, for proxies": func(w *world) keyring.ProvisioningSecret {
+		"as was asked, for proxies": func(w *fixture) keyring.ProvisioningSecret {
 			return w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name, r.NeedsApproval = "controls", true })
 		},
-		"by Settings that are gone": func(w *world) keyring.ProvisioningSecret {
-			must.Do(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, fourEyes))))
+		"by Settings that are gone": func(w *fixture) keyring.ProvisioningSecret {
+			must.Do(w.t, errOf2(w.Apply(w.t.Context(), "admin/ana", apply(w.t, controlKeyApprovalSettings))))
 			secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "controls" })
-			must.Do(w.t, second(w.Delete(w.t.Context(), "admin/ana", resource.Ref{Kind: "Settings", Name: "mesh"})))
+			must.Do(w.t, errOf2(w.Delete(w.t.Context(), "admin/ana", resource.Ref{Kind: "Settings", Name: "mesh"})))
 			return secret
 		},
 	} {
@@ -39,7 +39,7 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 			t.Parallel()
 			w := start(t)
 			key := issue(w)
-			must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
+			must.Do(t, errOf4(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
 
 			for range 2 { // rotate the key, and then its successor
 				next, err := keyring.GenerateKey(w.pin, nil)
@@ -56,10 +56,10 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 				_, err = w.Provision.Join(t.Context(), newJoiner(t, next, "early", "eu-west").attempt())
 				wantKind(t, "join by the successor", err, fault.Denied,
 					"awaits the approval of another administrator than admin/ana")
-				wantKind(t, "by who asked for it", fourth(w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())),
+				wantKind(t, "by who asked for it", errOf4(w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())),
 					fault.Denied, "another administrator must")
 
-				must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
+				must.Do(t, errOf4(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
 				if k := w.key(next.ID()); k.State != keyring.KeyActive || !k.NeedsApproval {
 					t.Errorf("approved successor = %+v, want it active with NeedsApproval set", k)
 				}
@@ -68,25 +68,25 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 	}
 }
 
-func TestARotatorsSuccessorOfSuchAKeyTakesTwo(t *testing.T) {
+func TestScheduledRotationInheritsApprovalRequirement(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.Name, r.NeedsApproval, r.Ttl = "edge", true, durationpb.New(60*24*time.Hour)
 		r.RotateEvery, r.Rotator = durationpb.New(7*24*time.Hour), "founder"
 	})
-	must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
+	must.Do(t, errOf4(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
 
-	w.ask("edge")
+	w.requestRotation("edge")
 	next, err := w.propose(w.firstNode, key.ID())
 	wantKind(t, "the proposal", err, fault.Denied, "the successor awaits an administrator's approval: iapmesh approve key "+
 		next.ID())
 	wantKind(t, "completing it", w.complete(w.firstNode, key.ID(), next.ID()), fault.Denied,
 		"awaits the approval")
-	wantKind(t, "by who named the rotator", fourth(w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())),
+	wantKind(t, "by who named the rotator", errOf4(w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())),
 		fault.Denied, "another administrator must")
 
-	must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
+	must.Do(t, errOf4(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
 	must.Do(t, w.complete(w.firstNode, key.ID(), next.ID()))
 	if k := w.key(next.ID()); k.State != keyring.KeyActive || !k.NeedsApproval ||
 		w.key(key.ID()).Successor != next.ID() {

@@ -25,17 +25,17 @@ import (
 const twoApproversYAML = "{kind: TemporaryGroup, name: root, requesters: [okta/eng], " +
 	"approvers: [okta/leads, okta/security], approvals: 2, max: 4h}"
 
-func (w *requestWorld) approveFor(token, id string, d time.Duration) error {
-	return second(w.service.AnswerAccessRequest(w.t.Context(),
+func (w *requestFixture) approveFor(token, id string, d time.Duration) error {
+	return errOf2(w.service.AnswerAccessRequest(w.t.Context(),
 		&iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: id, ApproveFor: durationpb.New(d)}))
 }
 
-func (w *requestWorld) refuseBecause(token, id, reason string) error {
-	return second(w.service.AnswerAccessRequest(w.t.Context(),
+func (w *requestFixture) refuseBecause(token, id, reason string) error {
+	return errOf2(w.service.AnswerAccessRequest(w.t.Context(),
 		&iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: id, State: refuse, Reason: reason}))
 }
 
-func (w *requestWorld) wantApprovers(id string, want ...string) {
+func (w *requestFixture) wantApprovers(id string, want ...string) {
 	w.t.Helper()
 	var got []string
 	for _, p := range state.Approvers(w.view().AccessRequest(id)) {
@@ -47,25 +47,25 @@ func (w *requestWorld) wantApprovers(id string, want ...string) {
 }
 
 // addProxy joins a new proxy that lacks the given features, and returns its ID.
-func (w *requestWorld) addProxy(lacks ...string) string {
+func (w *requestFixture) addProxy(lacks ...string) string {
 	w.t.Helper()
 	edge := newJoiner(w.t, w.issue(func(*iapmeshv1.IssueKeyRequest) {}), "edge", "eu-west")
 	edge.body.Features = feature.Missing(feature.All().Names(), lacks)
-	must.Do(w.t, second(w.Provision.Join(w.t.Context(), edge.attempt())))
-	must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), edge.id())))
+	must.Do(w.t, errOf2(w.Provision.Join(w.t.Context(), edge.attempt())))
+	must.Do(w.t, errOf2(w.Provision.Confirm(w.t.Context(), edge.id())))
 	return edge.id()
 }
 
-func (w *requestWorld) revokes(req *iapmeshv1.RevokeRequest) {
+func (w *requestFixture) revokes(req *iapmeshv1.RevokeRequest) {
 	w.t.Helper()
 	must.Do(w.t, errOf(w.Provision.Revoke(w.t.Context(), "admin/ana", req)))
 }
 
-func TestAnApprovalCannotBeRepeatedAfterItsEnd(t *testing.T) {
+func TestApprovalCannotBeRepeatedAfterMembershipEnds(t *testing.T) {
 	t.Parallel()
-	for name, end := range map[string]func(w *requestWorld, id string){
-		"its time is over": func(w *requestWorld, _ string) { w.clock.advance(time.Minute) },
-		"withdrawn": func(w *requestWorld, id string) {
+	for name, end := range map[string]func(w *requestFixture, id string){
+		"its time is over": func(w *requestFixture, _ string) { w.clock.advance(time.Minute) },
+		"withdrawn": func(w *requestFixture, id string) {
 			must.Do(w.t, w.answer("ana", id, iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_WITHDRAWN))
 		},
 	} {
@@ -78,26 +78,26 @@ func TestAnApprovalCannotBeRepeatedAfterItsEnd(t *testing.T) {
 			end(w, id)
 			wantKind(t, "the same time", w.approveFor("bob", id, time.Minute), fault.Conflict, "has ended")
 			wantKind(t, "the whole time", w.answer("bob", id, approve), fault.Conflict, "has ended")
-			w.wantFor("afterwards", 0)
+			w.wantMemberFor("afterwards", 0)
 		})
 	}
 }
 
-func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
+func TestApproverCanShortenGrantOrRefuseWithReason(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	features, id := w.view().FeaturesInUse(), w.asks("root", time.Hour)
 	for _, d := range []time.Duration{0, -time.Hour, 61 * time.Minute} {
 		wantKind(t, d.String(), w.approveFor("bob", id, d), fault.Invalid, "between 1 second and 1 hour")
 	}
-	wantKind(t, "what an older leader would take for a whole approval", second(w.service.AnswerAccessRequest(t.Context(),
+	wantKind(t, "what an older leader would take for a whole approval", errOf2(w.service.AnswerAccessRequest(t.Context(),
 		&iapmeshv1.AnswerAccessRequestRequest{Token: "bob", Id: id, State: approve, ApproveFor: durationpb.New(time.Minute)})),
 		fault.Invalid, "can be approved")
 
 	must.Do(t, w.approveFor("bob", id, 20*time.Minute))
 	must.Do(t, w.approveFor("bob", id, 20*time.Minute)) // repeating the call is harmless
 	wantKind(t, "less afterwards", w.approveFor("bob", id, time.Minute), fault.Conflict, "answered already")
-	w.wantFor("less time", 20*time.Minute)
+	w.wantMemberFor("less time", 20*time.Minute)
 	if got := state.Granted(w.view().AccessRequest(id)); got != 20*time.Minute {
 		t.Errorf("granted duration = %s, want 20m", got)
 	}
@@ -117,7 +117,7 @@ func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 	w.addProxy(feature.ShorterGrants, "two-approvers", "request-outcomes")
 	id = w.asks("root", time.Hour)
 	wantKind(t, "beside an older node", w.approveFor("bob", id, time.Minute), fault.Conflict, "Nothing was approved")
-	wantKind(t, "two approvers", second(w.Apply(t.Context(), "admin/ana", apply(t, twoApproversYAML))), fault.Denied,
+	wantKind(t, "two approvers", errOf2(w.Apply(t.Context(), "admin/ana", apply(t, twoApproversYAML))), fault.Denied,
 		"two-approvers")
 	must.Do(t, w.refuseBecause("bob", id, "a refusal always works"))
 }
@@ -125,7 +125,7 @@ func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 // olderLeader acts like a leader of release 0.3, which reads only the State field of an answer.
 type olderLeader struct {
 	grpc.ClientConnInterface
-	w *requestWorld
+	w *requestFixture
 }
 
 func (l olderLeader) CallConn(
@@ -139,16 +139,16 @@ func (l olderLeader) Invoke(_ context.Context, _ string, in, _ any, _ ...grpc.Ca
 	return l.w.answer(req.Token, req.Id, req.State)
 }
 
-func TestAnOlderLeaderRefusesAShorterGrant(t *testing.T) {
+func TestOlderLeaderRejectsShortenedGrant(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	proxy := grants.Client{Link: olderLeader{w: w}, Views: w.Source}
-	wantKind(t, "less time", second(proxy.ApproveFor(t.Context(), "bob", w.asks("root", time.Hour), time.Minute)),
+	wantKind(t, "less time", errOf2(proxy.ApproveFor(t.Context(), "bob", w.asks("root", time.Hour), time.Minute)),
 		fault.Conflict, "Nothing was approved")
-	w.wantFor("after that", 0)
+	w.wantMemberFor("after that", 0)
 }
 
-func TestMoreTimeIsAddedToTheEnd(t *testing.T) {
+func TestExtensionAddsTimeToEndOfMembership(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	own, edge := w.via, w.addProxy()
@@ -160,21 +160,21 @@ func TestMoreTimeIsAddedToTheEnd(t *testing.T) {
 
 	w.clock.advance(time.Hour)
 	must.Do(t, w.answer("bob", w.asks("root", time.Hour), approve))
-	w.wantFor("an hour more", 3*time.Hour)
+	w.wantMemberFor("an hour more", 3*time.Hour)
 	must.Do(t, w.answer("bob", w.asks("root", 2*time.Hour), approve))
-	w.wantFor("never beyond max", 4*time.Hour)
+	w.wantMemberFor("never beyond max", 4*time.Hour)
 
 	w.revokes(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: edge})
-	w.wantFor("the extensions keep no time of an approval that may be forged", 0)
+	w.wantMemberFor("the extensions keep no time of an approval that may be forged", 0)
 }
 
-func TestAnotherAccountWithTheSameAddressCannotApprove(t *testing.T) {
+func TestAccountWithSameEmailCannotApprove(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	w.applies("{kind: IdentityProvider, name: other, oidc: {issuer: \"https://other.example\", client_id: iapmesh}}\n---\n" +
 		strings.Replace(twoApproversYAML, "okta/security", "other/leads", 1))
 	account := func(user, subject, address string, verified bool) string {
-		return w.like(user, func(s *sessions.Session) {
+		return w.sessionVariant(user, func(s *sessions.Session) {
 			s.Identity.Subject, s.Identity.Email, s.Identity.UnverifiedEmail = subject, "", address
 			if verified {
 				s.Identity.Email, s.Identity.UnverifiedEmail = address, ""
@@ -200,10 +200,10 @@ func TestAnotherAccountWithTheSameAddressCannotApprove(t *testing.T) {
 	must.Do(t, err)
 	must.Do(t, w.answer(account("bob", "okta/bob", "", true), id, approve))
 	must.Do(t, w.answer(account("cem", "okta/cem", "", true), id, approve))
-	w.wantFor("people without an address are not one", time.Hour)
+	w.wantMemberFor("people without an address are not one", time.Hour)
 }
 
-func TestTwoApprovers(t *testing.T) {
+func TestRequestNeedsTwoDistinctApprovers(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	id := w.asks("root", time.Hour)
@@ -212,11 +212,11 @@ func TestTwoApprovers(t *testing.T) {
 	must.Do(t, w.approveFor("bob", id, 30*time.Minute))
 	must.Do(t, w.answer("bob", id, approve))
 	wantKind(t, "the requester", w.answer("ana", id, approve), fault.Denied, "your own request")
-	w.wantFor("after one person", 0)
+	w.wantMemberFor("after one person", 0)
 
 	w.clock.advance(time.Hour)
 	must.Do(t, w.approveFor("cem", id, 45*time.Minute))
-	w.wantFor("the shorter time, from the second approval on", 30*time.Minute)
+	w.wantMemberFor("the shorter time, from the second approval on", 30*time.Minute)
 	w.wantApprovers(id, "okta/bob", "okta/cem")
 
 	var got []string
@@ -242,35 +242,35 @@ func TestTwoApprovers(t *testing.T) {
 	must.Do(t, w.answer("bob", id, approve))
 	w.via = own
 	must.Do(t, w.approveFor("cem", id, time.Minute))
-	w.wantFor("the second grants less", time.Minute)
+	w.wantMemberFor("the second grants less", time.Minute)
 	w.revokes(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: edge})
-	w.wantFor("without the proxy of the first approver", 0)
+	w.wantMemberFor("without the proxy of the first approver", 0)
 
 	id = w.asks("root", time.Hour)
 	must.Do(t, w.approveFor("bob", id, 10*time.Minute))
 	w.applies(rootYAML)
-	w.wantFor("a change of the group approves nothing", 0)
+	w.wantMemberFor("a change of the group approves nothing", 0)
 	must.Do(t, w.answer("bob", id, approve))
-	w.wantFor("one approver is enough now", 10*time.Minute)
+	w.wantMemberFor("one approver is enough now", 10*time.Minute)
 	w.wantApprovers(id, "okta/bob")
 }
 
-func TestAFirstApprovalIsJudgedAgainAtTheSecond(t *testing.T) {
+func TestFirstApprovalIsRecheckedAtSecondApproval(t *testing.T) {
 	t.Parallel()
 	const user = iapmeshv1.RevokeTarget_REVOKE_TARGET_USER
-	for name, lapse := range map[string]func(w *requestWorld){
-		"blocked": func(w *requestWorld) {
+	for name, lapse := range map[string]func(w *requestFixture){
+		"blocked": func(w *requestFixture) {
 			w.revokes(&iapmeshv1.RevokeRequest{Target: user, Value: "okta/bob", Block: true})
 		},
-		"revoked":                         func(w *requestWorld) { w.revokes(&iapmeshv1.RevokeRequest{Target: user, Value: "okta/bob"}) },
-		"older than a revocation is kept": func(w *requestWorld) { w.pass(12 * time.Hour) },
-		"their group no longer approves": func(w *requestWorld) {
+		"revoked":                         func(w *requestFixture) { w.revokes(&iapmeshv1.RevokeRequest{Target: user, Value: "okta/bob"}) },
+		"older than a revocation is kept": func(w *requestFixture) { w.pass(12 * time.Hour) },
+		"their group no longer approves": func(w *requestFixture) {
 			w.applies(strings.Replace(twoApproversYAML, ", okta/security", "", 1))
 		},
-		"they have left their group": func(w *requestWorld) {
+		"they have left their group": func(w *requestFixture) {
 			w.latest = map[string]identity.Identity{"okta/bob": {Subject: "okta/bob", Groups: []string{"okta/eng"}}}
 		},
-		"the group now demands a factor": func(w *requestWorld) {
+		"the group now demands a factor": func(w *requestFixture) {
 			w.applies(strings.Replace(twoApproversYAML, "max:", "approver_mfa: 10m, max:", 1))
 			wantKind(w.t, "without one", w.answer("cem", w.view().AccessRequests()[0].Id, approve), fault.Denied, "factor")
 		},
@@ -280,23 +280,23 @@ func TestAFirstApprovalIsJudgedAgainAtTheSecond(t *testing.T) {
 			w := startRequests(t)
 			w.applies(twoApproversYAML)
 			id := w.asks("root", time.Hour)
-			bob := w.like("bob", func(s *sessions.Session) { s.Identity.Groups = []string{"okta/security"} })
+			bob := w.sessionVariant("bob", func(s *sessions.Session) { s.Identity.Groups = []string{"okta/security"} })
 			must.Do(t, w.approveFor(bob, id, time.Minute))
 
 			lapse(w)
 			withFactor := func(s *sessions.Session) { s.Identity.AuthTime, s.Identity.AMR = w.clock.now(), []string{"mfa"} }
-			must.Do(t, w.answer(w.like("cem", withFactor), id, approve))
-			w.wantFor("the second is the first now", 0)
+			must.Do(t, w.answer(w.sessionVariant("cem", withFactor), id, approve))
+			w.wantMemberFor("the second is the first now", 0)
 
 			w.clock.advance(time.Hour) // cem's MFA only had to be fresh at the time of the approval
-			must.Do(t, w.answer(w.like("dan", withFactor), id, approve))
-			w.wantFor("after two others", time.Hour)
+			must.Do(t, w.answer(w.sessionVariant("dan", withFactor), id, approve))
+			w.wantMemberFor("after two others", time.Hour)
 			w.wantApprovers(id, "okta/cem", "okta/dan")
 		})
 	}
 }
 
-func TestReadingAnEmergencyGivesNoRightToEndIt(t *testing.T) {
+func TestReadingEmergencyRequestGivesNoRightToEndIt(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	emergency, ordinary := w.asks("fire", time.Hour), w.asks("root", time.Hour)
@@ -310,5 +310,5 @@ func TestReadingAnEmergencyGivesNoRightToEndIt(t *testing.T) {
 	for _, to := range []iapmeshv1.AccessRequestState{approve, refuse, withdraw} {
 		wantKind(t, to.String(), w.answer("fay", emergency, to), fault.NotFound, "no such request")
 	}
-	w.wantFor("after that", time.Hour)
+	w.wantMemberFor("after that", time.Hour)
 }

@@ -16,10 +16,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
+func TestStatusWarnsAboutKeyRotationsAndRestores(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	says := func(what string, want ...string) {
+	wantWarnings := func(what string, want ...string) {
 		t.Helper()
 		status, err := w.Status(t.Context())
 		must.Do(t, err)
@@ -36,27 +36,27 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 		}
 	}
 
-	says("a quiet mesh")
+	wantWarnings("a quiet mesh")
 	scheduled := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.RotateEvery, r.Rotator, r.Ttl = durationpb.New(time.Hour), w.firstNode.id(),
 			durationpb.New(90*24*time.Hour)
 	})
 	w.clock.advance(time.Hour + keyring.OverdueAfter)
-	says("due, and not for long")
+	wantWarnings("due, and not for long")
 	w.clock.advance(time.Second)
 	overdue := "(" + scheduled.ID() + ") is overdue: node founder should have rotated it at "
-	says("overdue", overdue)
+	wantWarnings("overdue", overdue)
 
 	// The warning includes the rotator's error. Errors reported by other nodes are ignored.
 	proxy := w.joined(w.boot, "px", "eu-west")
-	fails := func(by, key, text string) {
+	reportRotationFailure := func(by, key, text string) {
 		w.Reports.Set(by, &iapmeshv1.NodeReport{FailingRotations: []*iapmeshv1.FailingRotation{
 			{KeyId: strings.Repeat("k", 1000)}, {KeyId: key, Error: text}}})
 	}
-	fails(proxy.id(), scheduled.ID(), "a lie")
-	says("overdue, and another complains", overdue)
-	fails(w.firstNode.id(), scheduled.ID(), "store: "+strings.Repeat("disk full, ", 100))
-	says("overdue, with why", overdue)
+	reportRotationFailure(proxy.id(), scheduled.ID(), "a lie")
+	wantWarnings("overdue, and another complains", overdue)
+	reportRotationFailure(w.firstNode.id(), scheduled.ID(), "store: "+strings.Repeat("disk full, ", 100))
+	wantWarnings("overdue, with why", overdue)
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	if text := status.Warnings[0].Text; !strings.Contains(text, "Z: store: disk full") ||
@@ -68,24 +68,24 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 		r.RotateEvery, r.Rotator, r.Ttl = durationpb.New(time.Hour), w.firstNode.id(),
 			durationpb.New(90*24*time.Hour)
 	})
-	fails(w.firstNode.id(), failing.ID(), "store: exit status 1")
-	says("one that is not due for long", "node founder cannot rotate key", overdue)
+	reportRotationFailure(w.firstNode.id(), failing.ID(), "store: exit status 1")
+	wantWarnings("one that is not due for long", "node founder cannot rotate key", overdue)
 
 	w.allNodesReport()
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(failing.ID()))
 	must.Do(t, err)
-	says("nothing fails any more", overdue)
+	wantWarnings("nothing fails any more", overdue)
 
 	saved := w.saved()
 	serial, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	must.Do(t, err)
-	says("a CA that is being replaced is no warning", overdue)
+	wantWarnings("a CA that is being replaced is no warning", overdue)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
-	says("restored: the key is held back", "restored under epoch 2", "has not confirmed it and may still be serving")
+	wantWarnings("restored: the key is held back", "restored under epoch 2", "has not confirmed it and may still be serving")
 
 	w.confirm()
-	says("confirmed", overdue)
+	wantWarnings("confirmed", overdue)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(scheduled.ID()))
 	must.Do(t, err)
 	w.eventually("the new CA is active, after all nodes have acknowledged it", func() bool {
@@ -93,10 +93,10 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 		w.allNodesReport()
 		return w.view().Keyring.Authorities[serial].State == keyring.AuthorityActive
 	})
-	says("all is done")
+	wantWarnings("all is done")
 }
 
-func TestTheStatusNamesAggregatorsThatTakeNothing(t *testing.T) {
+func TestStatusNamesAggregatorsThatRejectRecords(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(
@@ -162,7 +162,7 @@ func TestRestartedAggregatorIsReportedOnlyAfterNodesHaveRetried(t *testing.T) {
 	}
 }
 
-func TestTheStatusNamesUpstreamsThatFail(t *testing.T) {
+func TestStatusNamesFailingUpstreams(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	failing := &iapmeshv1.NodeReport{FailingUpstreams: []*iapmeshv1.FailingUpstream{{Route: "shop",

@@ -20,12 +20,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func (w *world) reportsEnd(j *joiner, run audit.Run, size uint64) {
+func (w *fixture) reportsEnd(j *joiner, run audit.Run, size uint64) {
 	w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision),
 		AuditLogEnd: &iapmeshv1.AuditLogEnd{Run: run.String(), Size: size, Stored: size}})
 }
 
-func (w *world) endInStatus(c *control.Controller, j *joiner) *iapmeshv1.AuditLogEnd {
+func (w *fixture) endInStatus(c *control.Controller, j *joiner) *iapmeshv1.AuditLogEnd {
 	w.t.Helper()
 	status, err := c.Status(w.t.Context())
 	must.Do(w.t, err)
@@ -33,9 +33,9 @@ func (w *world) endInStatus(c *control.Controller, j *joiner) *iapmeshv1.AuditLo
 	return status.Nodes[at].Node.AuditLogEnd
 }
 
-func TestTheEndOfAnAuditLogOutlivesTheLeader(t *testing.T) {
+func TestAuditLogEndSurvivesLeaderChange(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	features := w.view().FeaturesInUse()
 	px := w.joined(w.boot, "px", "eu-west")
@@ -70,7 +70,7 @@ func TestTheEndOfAnAuditLogOutlivesTheLeader(t *testing.T) {
 	}
 
 	w.reportsEnd(px, 6, 3)
-	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
+	must.Do(t, errOf2(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
 	if got := w.node(px).AuditLogEnd; got.Size != 3 || got.Closed {
 		t.Errorf("log end after the node's removal = %+v, want it open at size 3", got)
 	}
@@ -79,7 +79,7 @@ func TestTheEndOfAnAuditLogOutlivesTheLeader(t *testing.T) {
 	}
 }
 
-func TestOnlyANodeThatHasLeftClosesItsLogAndNeverEarlier(t *testing.T) {
+func TestCloseAuditLogRequiresDepartedNodeAndLaterEnd(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	px := w.joined(w.boot, "px", "eu-west")
@@ -90,7 +90,7 @@ func TestOnlyANodeThatHasLeftClosesItsLogAndNeverEarlier(t *testing.T) {
 	}
 
 	wantKind(t, "an active node", closeAt(5, 30), fault.Conflict, "has not left")
-	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
+	must.Do(t, errOf2(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
 	wantKind(t, "fewer records", closeAt(5, 19), fault.Conflict, "a later end")
 	wantKind(t, "an earlier run", closeAt(4, 99), fault.Conflict, "a later end")
 	wantKind(t, "no run", w.Provision.CloseAuditLog(t.Context(), px.id(), &iapmeshv1.AuditLogEnd{Closed: true}),
@@ -115,18 +115,18 @@ func TestOnlyANodeThatHasLeftClosesItsLogAndNeverEarlier(t *testing.T) {
 	}
 	wantKind(t, "again and again", err, fault.Unavailable, "too often")
 
-	must.Do(t, third(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: px.id()})))
 	wantKind(t, "a revoked node", closeAt(6, 1), fault.Conflict, "has not left")
 }
 
-func TestADeletedNodeCannotTakeBackWhatItReported(t *testing.T) {
+func TestDeletedNodeCannotRetractReportedLogEnd(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	px := w.joined(w.boot, "px", "eu-west")
 	run := audit.Run(5).String()
 	w.Reports.HearAuditLogEnd(px.id(), &iapmeshv1.AuditLogEnd{Run: run, Size: 20, Stored: 18})
-	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
+	must.Do(t, errOf2(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
 	closeAt := func(end *iapmeshv1.AuditLogEnd) error {
 		return w.Provision.CloseAuditLog(t.Context(), px.id(), end)
 	}
@@ -143,7 +143,7 @@ func TestADeletedNodeCannotTakeBackWhatItReported(t *testing.T) {
 	}
 }
 
-func TestAProxyThatLeftByRuleIsConfirmedWhenItClosesItsLog(t *testing.T) {
+func TestClosingLogConfirmsAutoRemovedProxy(t *testing.T) {
 	t.Parallel()
 	c := startChurn(t)
 	c.enable(feature.FormerNodes)
@@ -167,9 +167,9 @@ func TestAProxyThatLeftByRuleIsConfirmedWhenItClosesItsLog(t *testing.T) {
 // minute.
 func withAggregators(
 	t *testing.T, check func(context.Context, provision.Departure) error,
-) (w *world, key keyring.ProvisioningSecret, agg []*joiner) {
+) (w *fixture, key keyring.ProvisioningSecret, agg []*joiner) {
 	t.Helper()
-	w = newWorld(t)
+	w = newFixture(t)
 	w.configure(func(c *control.Config) { c.CheckCopies = check })
 	w.start()
 	w.runs(w.firstNode, feature.All().Names())
@@ -179,8 +179,8 @@ func withAggregators(
 	})
 	for _, name := range []string{"agg-1", "agg-2"} {
 		j := newAggregator(t, key, name)
-		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
-		must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
+		must.Do(t, errOf2(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, errOf2(w.Provision.Confirm(t.Context(), j.id())))
 		agg = append(agg, j)
 	}
 	return w, key, agg
@@ -193,30 +193,30 @@ func newAggregator(t *testing.T, key keyring.ProvisioningSecret, name string) *j
 	return j
 }
 
-func TestOnlyAnOrderlyDepartureNeedsACopyOfTheAuditLog(t *testing.T) {
+func TestOnlyGracefulAggregatorDepartureRequiresLogCopy(t *testing.T) {
 	t.Parallel()
-	denied := func(to keyring.NodeState) func(*world, keyring.ProvisioningSecret, string) error {
-		return func(w *world, _ keyring.ProvisioningSecret, id string) error {
+	denied := func(to keyring.NodeState) func(*fixture, keyring.ProvisioningSecret, string) error {
+		return func(w *fixture, _ keyring.ProvisioningSecret, id string) error {
 			d := &keyring.Denial{Kind: keyring.DenyNode, Value: id, State: string(to), Reason: "test"}
 			return w.Provision.Deny(w.t.Context(), "admin/ana", d, nil)
 		}
 	}
-	remove := func(accept bool) func(*world, keyring.ProvisioningSecret, string) error {
-		return func(w *world, _ keyring.ProvisioningSecret, id string) error {
-			return second(w.Provision.RemoveNode(w.t.Context(), &iapmeshv1.RemoveNodeRequest{Node: id, AcceptLoss: accept}))
+	remove := func(accept bool) func(*fixture, keyring.ProvisioningSecret, string) error {
+		return func(w *fixture, _ keyring.ProvisioningSecret, id string) error {
+			return errOf2(w.Provision.RemoveNode(w.t.Context(), &iapmeshv1.RemoveNodeRequest{Node: id, AcceptLoss: accept}))
 		}
 	}
 	for name, tc := range map[string]struct {
-		do   func(w *world, key keyring.ProvisioningSecret, id string) error
+		do   func(w *fixture, key keyring.ProvisioningSecret, id string) error
 		want keyring.NodeState
 	}{
 		"delete node": {remove(false), keyring.NodeActive},
-		"leave": {func(w *world, _ keyring.ProvisioningSecret, id string) error {
-			return second(w.Provision.Leave(w.t.Context(), id))
+		"leave": {func(w *fixture, _ keyring.ProvisioningSecret, id string) error {
+			return errOf2(w.Provision.Leave(w.t.Context(), id))
 		}, keyring.NodeActive},
-		"a join with its name": {func(w *world, key keyring.ProvisioningSecret, _ string) error {
+		"a join with its name": {func(w *fixture, key keyring.ProvisioningSecret, _ string) error {
 			w.clock.advance(2 * time.Minute)
-			return second(w.Provision.Join(w.t.Context(), newAggregator(t, key, "agg-1").attempt()))
+			return errOf2(w.Provision.Join(w.t.Context(), newAggregator(t, key, "agg-1").attempt()))
 		}, keyring.NodeActive},
 		"an accepted loss":               {remove(true), keyring.NodeLeft},
 		"a removal that the mesh forgot": {denied(keyring.NodeLeft), keyring.NodeLeft},
@@ -248,7 +248,7 @@ func TestOnlyAnOrderlyDepartureNeedsACopyOfTheAuditLog(t *testing.T) {
 	}
 }
 
-func TestTwoAggregatorsCannotLeaveOnEachOthersCopy(t *testing.T) {
+func TestConcurrentlyLeavingAggregatorsCannotRelyOnEachOther(t *testing.T) {
 	t.Parallel()
 	var meanwhile func(provision.Departure) error
 	w, _, agg := withAggregators(t, func(_ context.Context, d provision.Departure) error { return meanwhile(d) })
@@ -256,12 +256,12 @@ func TestTwoAggregatorsCannotLeaveOnEachOthersCopy(t *testing.T) {
 		if d.Leaving == agg[1].id() {
 			return nil
 		}
-		return second(w.Provision.Leave(t.Context(), agg[1].id()))
+		return errOf2(w.Provision.Leave(t.Context(), agg[1].id()))
 	}
 
-	wantKind(t, "a new leader", second(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "was just elected")
+	wantKind(t, "a new leader", errOf2(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "was just elected")
 	w.clock.advance(keyring.LiveWithin / 2)
-	wantKind(t, "the second", second(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "aggregators changed")
+	wantKind(t, "the second", errOf2(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "aggregators changed")
 	if first, other := w.node(agg[0]).State, w.node(agg[1]).State; first != keyring.NodeActive || other != keyring.NodeLeft {
 		t.Errorf("aggregator states = %s and %s, want active and left", first, other)
 	}

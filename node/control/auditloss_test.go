@@ -26,7 +26,7 @@ func (s *lossService) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	}
 }
 
-func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
+func TestAcceptedLossIsStoredAndRecorded(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	before := w.source.Load().FeaturesInUse()
@@ -55,13 +55,13 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 		"needs an end":    func(_ *req, r *ranged) { r.ToRun = audit.EndOfLog },
 		"must be 1 to 50": func(r *req, _ *ranged) { r.Ranges = make([]*ranged, audit.MaxAccepted+1) },
 	} {
-		wantKind(t, says, second(s.AcceptLoss(ctx, request(change))), fault.Invalid, says)
+		wantKind(t, says, errOf2(s.AcceptLoss(ctx, request(change))), fault.Invalid, says)
 	}
 
 	for range 2 {
-		must.Do(t, second(s.AcceptLoss(ctx, request(func(*req, *ranged) {}))))
+		must.Do(t, errOf2(s.AcceptLoss(ctx, request(func(*req, *ranged) {}))))
 	}
-	wantKind(t, "the same id", second(s.AcceptLoss(ctx, request(func(_ *req, r *ranged) { r.To++ }))),
+	wantKind(t, "the same id", errOf2(s.AcceptLoss(ctx, request(func(_ *req, r *ranged) { r.To++ }))),
 		fault.Conflict, "another loss")
 
 	list := func(ctx context.Context, after string) []*iapmeshv1.AcceptedLoss {

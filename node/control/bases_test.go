@@ -12,10 +12,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestStaleBaseIsAcceptedOnlyAfterChangesFromTheSameExport(t *testing.T) {
+func TestStaleBaseIsAcceptedOnlyAfterChangesFromSameExport(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, zones("a", "b", "c", "other")))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, zones("a", "b", "c", "other")))))
 
 	// Each step is an apply that concerns the zone of its test case. The export "one" has the zone's first
 	// version.
@@ -46,7 +46,7 @@ func TestStaleBaseIsAcceptedOnlyAfterChangesFromTheSameExport(t *testing.T) {
 	} {
 		ref := "Zone/" + name
 		withParent := func(parent string) string { return zones(name) + "parents: [" + parent + "]\n" }
-		must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, zones(name)))))
+		must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, zones(name)))))
 		base := must.Get(w.Resources(t.Context(), "Zone", name)).Hashes
 
 		for _, s := range tc.before {
@@ -70,7 +70,7 @@ func TestStaleBaseIsAcceptedOnlyAfterChangesFromTheSameExport(t *testing.T) {
 			if s.export != "" {
 				req.Exports = map[string]string{exported: s.export}
 			}
-			must.Do(t, second(w.Apply(t.Context(), "admin/"+s.by, req)))
+			must.Do(t, errOf2(w.Apply(t.Context(), "admin/"+s.by, req)))
 		}
 
 		req := apply(t, withParent("c"))
@@ -85,42 +85,42 @@ func TestStaleBaseIsAcceptedOnlyAfterChangesFromTheSameExport(t *testing.T) {
 
 	copied := apply(t, zones("copy"))
 	copied.Base = map[string][]byte{"Zone/copy": must.Get(w.Resources(t.Context(), "Zone", "a")).Hashes["Zone/a"]}
-	wantKind(t, "a copy", second(w.Apply(t.Context(), "admin/ana", copied)), fault.Conflict, "does not exist")
+	wantKind(t, "a copy", errOf2(w.Apply(t.Context(), "admin/ana", copied)), fault.Conflict, "does not exist")
 
-	stale, hers := apply(t, zones("a")), apply(t, zones("a")+"parents: [b]\n")
-	stale.Base, hers.Reason = must.Get(w.Resources(t.Context(), "Zone", "a")).Hashes, "urgent"
-	must.Get(w.Apply(t.Context(), "admin/olga", hers))
+	stale, olgasChange := apply(t, zones("a")), apply(t, zones("a")+"parents: [b]\n")
+	stale.Base, olgasChange.Reason = must.Get(w.Resources(t.Context(), "Zone", "a")).Hashes, "urgent"
+	must.Get(w.Apply(t.Context(), "admin/olga", olgasChange))
 	want := "(revision " + must.Get(w.engine.Get(t.Context(), state.PathManifest)).Revision.String() +
 		`, reason: "urgent")`
 	for _, later := range []string{"d", "e"} {
-		wantKind(t, "her change", second(w.Apply(t.Context(), "admin/ana", stale)), fault.Conflict, want)
+		wantKind(t, "her change", errOf2(w.Apply(t.Context(), "admin/ana", stale)), fault.Conflict, want)
 		must.Get(w.Apply(t.Context(), "admin/bob", apply(t, zones(later))))
 	}
 
 	long := apply(t, zones("a"))
 	long.Exports = map[string]string{"Zone/a": strings.Repeat("x", 33)}
-	wantKind(t, "a long ID", second(w.Apply(t.Context(), "admin/ana", long)), fault.Invalid, "at most 32")
+	wantKind(t, "a long ID", errOf2(w.Apply(t.Context(), "admin/ana", long)), fault.Invalid, "at most 32")
 }
 
 // restoreManifestAfter applies a change, and then puts the manifest from before it back, as a restore does.
-func (w *world) restoreManifestAfter(yaml string) {
+func (w *fixture) restoreManifestAfter(yaml string) {
 	w.t.Helper()
 	snapshot := must.Get(w.engine.Get(w.t.Context(), state.PathManifest))
-	must.Do(w.t, second(w.Apply(w.t.Context(), "admin/bob", apply(w.t, yaml))))
+	must.Do(w.t, errOf2(w.Apply(w.t.Context(), "admin/bob", apply(w.t, yaml))))
 
-	must.Do(w.t, second(w.Act(w.t.Context(), "restore", func(t *txn.Tx) error {
+	must.Do(w.t, errOf2(w.Act(w.t.Context(), "restore", func(t *txn.Tx) error {
 		t.Upkeep(action.Step)
 		return t.ReplaceManifest(snapshot.Value)
 	})))
 }
 
 // forgetLastChange deletes the newest past manifest, as if it had been too large to keep.
-func (w *world) forgetLastChange() {
+func (w *fixture) forgetLastChange() {
 	w.t.Helper()
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixPastManifest)
 	must.Do(w.t, err)
 
-	must.Do(w.t, second(w.Act(w.t.Context(), "forget", func(t *txn.Tx) error {
+	must.Do(w.t, errOf2(w.Act(w.t.Context(), "forget", func(t *txn.Tx) error {
 		t.Upkeep(action.Step)
 		t.Delete(entries[len(entries)-1].Key)
 		return nil

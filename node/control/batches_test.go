@@ -26,9 +26,9 @@ import (
 )
 
 // countCommits returns a function that reports the number of commits since this call.
-func (w *crowd) countCommits() func() int {
+func (w *largeMesh) countCommits() func() int {
 	var n atomic.Int64
-	w.engine.setSpoil(func(store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(store.Txn) (bool, error) {
 		n.Add(1)
 		return false, nil
 	})
@@ -37,7 +37,7 @@ func (w *crowd) countCommits() func() int {
 
 // callConcurrently makes the given number of concurrent calls, and runs the leader's rounds until all have
 // returned.
-func (w *crowd) together(calls int, call func(i int) error) []error {
+func (w *largeMesh) callConcurrently(calls int, call func(i int) error) []error {
 	errs := make([]error, calls)
 	var begun sync.WaitGroup
 	var returned atomic.Int64
@@ -62,22 +62,22 @@ func (w *crowd) together(calls int, call func(i int) error) []error {
 	return errs
 }
 
-func (w *crowd) announceNext(j *joiner, key ed25519.PrivateKey) error {
-	return second(w.Secrets.AnnounceSigningKey(w.t.Context(), j.id(), &iapmeshv1.AnnounceSigningKeyRequest{
+func (w *largeMesh) announceNext(j *joiner, key ed25519.PrivateKey) error {
+	return errOf2(w.Secrets.AnnounceSigningKey(w.t.Context(), j.id(), &iapmeshv1.AnnounceSigningKeyRequest{
 		PublicKey: public(key), Proof: ed25519.Sign(key, keyring.AnnouncementMessage(j.id()))}))
 }
 
 // rotateSessionKeys rotates the session key of every proxy, and returns the number of commits that it took.
-func (w *crowd) rotateSessionKeys() int {
+func (w *largeMesh) rotateSessionKeys() int {
 	w.t.Helper()
 	commits := w.countCommits()
-	must.Do(w.t, third(w.Secrets.RotateSigningKeys(w.t.Context(), "admin/ana",
+	must.Do(w.t, errOf3(w.Secrets.RotateSigningKeys(w.t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION})))
 
 	for _, j := range w.proxies {
 		j.session = newKey(w.t)
 	}
-	must.Do(w.t, errors.Join(w.together(len(w.proxies),
+	must.Do(w.t, errors.Join(w.callConcurrently(len(w.proxies),
 		func(i int) error { return w.announceNext(w.proxies[i], w.proxies[i].session) })...))
 
 	w.settle()
@@ -89,11 +89,11 @@ func (w *crowd) rotateSessionKeys() int {
 	return commits()
 }
 
-func TestSessionKeysOfALargeMeshShareCommits(t *testing.T) {
+func TestLargeMeshBatchesSessionKeyRotations(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	w := newCrowd(t, 200, 1)
+	w := newLargeMesh(t, 200, 1)
 	if commits := w.rotateSessionKeys(); commits > len(w.proxies)/4 {
 		t.Errorf("the rotation took %d commits, want at most a quarter of the %d proxies", commits, len(w.proxies))
 	}
@@ -112,17 +112,17 @@ func TestSessionKeysOfALargeMeshShareCommits(t *testing.T) {
 	}
 }
 
-func TestRenewalsOfALargeMeshShareCommits(t *testing.T) {
+func TestLargeMeshBatchesCertificateRenewals(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, txn.LargeMesh, 1)
+	w := newLargeMesh(t, txn.LargeMesh, 1)
 	renew := func(j *joiner, key ed25519.PrivateKey) error {
 		csr, err := keyring.NewCSR(key)
-		return errors.Join(err, second(w.Provision.Renew(t.Context(), j.id(), csr)))
+		return errors.Join(err, errOf2(w.Provision.Renew(t.Context(), j.id(), csr)))
 	}
 
 	w.clock.advance(time.Hour)
 	commits := w.countCommits()
-	errs := w.together(40, func(i int) error { return renew(w.proxies[i], w.proxies[max(i, 1)].node) })
+	errs := w.callConcurrently(40, func(i int) error { return renew(w.proxies[i], w.proxies[max(i, 1)].node) })
 	wantKind(t, "with the key of another", errs[0], fault.Denied, "not for the node's own key")
 	must.Do(t, errors.Join(errs[1:]...))
 
@@ -147,9 +147,9 @@ func TestRenewalsOfALargeMeshShareCommits(t *testing.T) {
 	must.Do(t, w.announceNext(px, newKey(t)))
 }
 
-func TestAChangeThatFailsLeavesItsBatchAlone(t *testing.T) {
+func TestFailingChangeDoesNotAffectRestOfBatch(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, txn.LargeMesh, 1)
+	w := newLargeMesh(t, txn.LargeMesh, 1)
 	put := func(name string, upkeep action.Upkeep, err error) txn.Routine {
 		return txn.Routine{What: name, Records: 1, Decide: func(t *txn.Tx) error {
 			t.Upkeep(upkeep)
@@ -178,19 +178,19 @@ func TestAChangeThatFailsLeavesItsBatchAlone(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	wantKind(t, "a caller that goes", second(w.ActInBatch(ctx, put("gone", action.Expiry, nil))), fault.Unavailable, "")
+	wantKind(t, "a caller that goes", errOf2(w.ActInBatch(ctx, put("gone", action.Expiry, nil))), fault.Unavailable, "")
 	must.Do(t, w.CommitBatches(t.Context(), w.view()))
-	wantKind(t, "its change", second(w.engine.Get(t.Context(), "test/gone")), fault.NotFound, "")
+	wantKind(t, "its change", errOf2(w.engine.Get(t.Context(), "test/gone")), fault.NotFound, "")
 
 	answer := make(chan error)
-	go func() { answer <- second(w.ActInBatch(t.Context(), put("late", action.Expiry, nil))) }()
+	go func() { answer <- errOf2(w.ActInBatch(t.Context(), put("late", action.Expiry, nil))) }()
 	w.Lead(0, nil)
 	wantKind(t, "at the end of the term", <-answer, fault.Unavailable, "is not the leader")
 }
 
-func TestBatchesThatFollowEachOtherShareTheDeletionOfTheirAuditRecords(t *testing.T) {
+func TestConsecutiveBatchesShareAuditRecordCleanup(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, txn.LargeMesh, 1)
+	w := newLargeMesh(t, txn.LargeMesh, 1)
 	change := []txn.Routine{{What: "test", Records: 1, Decide: func(t *txn.Tx) error {
 		t.Record(action.MoveSigningKey, "leader", map[string]string{"kid": "test"})
 		t.Put(store.Entry{Key: "test/key", Value: []byte{1}})
@@ -216,7 +216,7 @@ func TestBatchesThatFollowEachOtherShareTheDeletionOfTheirAuditRecords(t *testin
 
 func TestEachSigningKeyHasItsOwnRollout(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, 20, 1)
+	w := newLargeMesh(t, 20, 1)
 	for _, j := range w.proxies { // each proxy stays at a different revision, just before the commit of its new key
 		w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision)})
 		must.Do(t, w.announceNext(j, newKey(t)))
@@ -243,7 +243,7 @@ func TestEachSigningKeyHasItsOwnRollout(t *testing.T) {
 // BenchmarkRotateSessionKeys rotates the session keys of 5,000 nodes on a leader without followers. Budget:
 // 300 commits.
 func BenchmarkRotateSessionKeys(b *testing.B) {
-	w := newCrowd(b, 5000, 200)
+	w := newLargeMesh(b, 5000, 200)
 	commits := 0
 	for b.Loop() {
 		commits = w.rotateSessionKeys()

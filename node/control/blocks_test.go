@@ -10,13 +10,13 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestLiftingTheBlockOfAServiceRevivesNoToken(t *testing.T) {
+func TestUnblockingServiceKeepsOldTokensRevoked(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.revoke(user, "service/ci", true)))
+	must.Do(t, errOf2(w.revoke(user, "service/ci", true)))
 	blocked := w.view().Keyring.Blocked("service/ci").At
 
-	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "service/ci")))
+	must.Do(t, errOf2(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "service/ci")))
 	ring := w.view().Keyring
 	if ring.RevokedService("service/ci", blocked) == nil ||
 		ring.RevokedService("service/ci", blocked.Add(10*keyring.Skew)) != nil {
@@ -39,28 +39,28 @@ func TestApplyWarnsOfBlocksUnderAnotherProviderName(t *testing.T) {
 	}
 
 	warns("old", same.URL)
-	must.Do(t, second(w.revoke(user, "old/eve", true)))
+	must.Do(t, errOf2(w.revoke(user, "old/eve", true)))
 	if !warns("new", same.URL) || warns("unrelated", other.URL) {
 		t.Error("wrong warnings about the block of old/eve, want one for a provider with the same issuer and none for another issuer")
 	}
 
-	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "old/eve")))
+	must.Do(t, errOf2(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "old/eve")))
 	if warns("after-lift", same.URL) {
 		t.Error("Apply warns about a block that was lifted, want no warning")
 	}
 
-	must.Do(t, second(w.revoke(user, "old/eve", false)))
+	must.Do(t, errOf2(w.revoke(user, "old/eve", false)))
 	if !warns("after-revocation", same.URL) {
 		t.Error("Apply does not warn about a revocation that follows a lift, want a warning")
 	}
 }
 
-func TestRenameWarnsThatBlocksStayWithTheOldName(t *testing.T) {
+func TestRenameWarnsThatBlocksKeepOldName(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	const service = "kind: Service\ntokens: [{issuer: 'https://ci.example.com', claims: {sub: a}}]\nname: "
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, service+"old"))))
-	must.Do(t, second(w.revoke(user, "service/old", true)))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, service+"old"))))
+	must.Do(t, errOf2(w.revoke(user, "service/old", true)))
 
 	rename := apply(t, service+"new")
 	rename.Delete = []string{"Service/old"}

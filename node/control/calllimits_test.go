@@ -17,7 +17,7 @@ import (
 
 // call passes one call from a node through the server's limiting interceptor. method looks like
 // MeshService/Renew, and answer is the error that the handler returns.
-func (w *world) call(node, method string, answer error) error {
+func (w *fixture) call(node, method string, answer error) error {
 	server := w.server(func() (string, error) { return node, nil }, nil)
 	info := &grpc.UnaryServerInfo{FullMethod: "/iapmesh.v1." + method}
 	_, err := server.Limit(w.t.Context(), nil, info,
@@ -27,9 +27,9 @@ func (w *world) call(node, method string, answer error) error {
 
 // Every RPC that nodes may call needs a row in rpctable that sets its limit. An RPC without a row is
 // refused.
-func TestEveryCallOfANodeHasItsBound(t *testing.T) {
+func TestEveryNodeRPCHasLimit(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	var calls []string
 	for _, m := range iapmeshv1.MeshService_ServiceDesc.Methods {
 		calls = append(calls, "MeshService/"+m.MethodName)
@@ -52,9 +52,9 @@ func TestEveryCallOfANodeHasItsBound(t *testing.T) {
 		"no node may call it")
 }
 
-func TestSearchesDoNotUseUpTheLimitForRecordings(t *testing.T) {
+func TestSearchesDoNotExhaustRecordingReadLimit(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	server := w.server(func() (string, error) { return "n-1", nil }, nil)
 	info := &grpc.UnaryServerInfo{FullMethod: iapmeshv1.ReadingService_RecordReading_FullMethodName}
 	search := &iapmeshv1.RecordReadingRequest{Search: &iapmeshv1.AuditSearch{}}
@@ -70,9 +70,9 @@ func TestSearchesDoNotUseUpTheLimitForRecordings(t *testing.T) {
 	}
 }
 
-func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
+func TestNodeWriteRPCsAreRateLimited(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	for _, name := range []string{"Confirm", "Renew", "AnnounceSigningKey", "Leave", "ProposeSuccessor",
 		"CompleteRotation"} {
 		name = "MeshService/" + name
@@ -100,14 +100,14 @@ func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 	must.Do(t, w.call("n-1", "MeshService/Renew", nil))
 }
 
-func TestANodeEndsItsUsersSessions(t *testing.T) {
+func TestProxyCanEndUserSessions(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	collector := w.joined(
 		w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR} }),
 		"collector", "eu-west", iapmeshv1.Role_ROLE_AGGREGATOR)
 	end := func(node *joiner, session, token string) error {
-		return second(w.Provision.EndSession(t.Context(), node.id(),
+		return errOf2(w.Provision.EndSession(t.Context(), node.id(),
 			&iapmeshv1.EndSessionRequest{SessionId: session, Subject: "okta/eve", Token: token}))
 	}
 

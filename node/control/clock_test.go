@@ -16,11 +16,11 @@ import (
 
 // A leader writes nothing while most control nodes disagree with its clock. A timestamp that a wrong clock
 // wrote before they reported must not determine all later timestamps.
-func TestAWrongClockWritesNothing(t *testing.T) {
+func TestLeaderWithWrongClockRefusesWrites(t *testing.T) {
 	t.Parallel()
 
 	// Lead without the background tasks: the comparison must not depend on whether they have run since a join.
-	w := newWorld(t)
+	w := newFixture(t)
 	w.run(func(ctx context.Context) error {
 		return w.engine.RunAsLeader(ctx, func(ctx context.Context, term store.Term) error {
 			w.Lead(term, func() {})

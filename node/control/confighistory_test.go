@@ -32,13 +32,13 @@ import (
 
 // historyWorld is a leader with its history service.
 type historyWorld struct {
-	*world
+	*fixture
 	service iapmeshv1.ConfigHistoryServiceServer
 }
 
 func startHistory(t *testing.T) *historyWorld {
 	t.Helper()
-	w := &historyWorld{world: start(t)}
+	w := &historyWorld{fixture: start(t)}
 	w.Register(w, control.Local{})
 	return w
 }
@@ -123,7 +123,7 @@ func (w *historyWorld) saveSnapshot() (restore func() error) {
 // listAfterCopy copies entries into a new store and returns the history there.
 func (w *historyWorld) listAfterCopy(entries []store.Entry) *iapmeshv1.ListConfigChangesResponse {
 	w.t.Helper()
-	target := newEngine(w.world, "n-new")
+	target := newEngine(w.fixture, "n-new")
 	ctx, stop := context.WithTimeout(w.t.Context(), patience)
 	defer stop()
 
@@ -142,7 +142,7 @@ func titledRoute(name, title string) string {
 		"allow: [{anyone: true}]\ntitle: %q\n", name, title)
 }
 
-func TestHistoryMatchesTheAuditRecord(t *testing.T) {
+func TestHistoryMatchesAuditRecord(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	w.wantHistory(w.list().Changes)
@@ -199,13 +199,13 @@ func TestHistoryPagesAreStableAndFiltered(t *testing.T) {
 	if len(listed.Resources) != 100 || listed.ResourceCount != 101 {
 		t.Errorf("the summary lists %d of %d resources, want 100 of 101", len(listed.Resources), listed.ResourceCount)
 	}
-	wantKind(t, "reverse a summary", second(confighistory.Reverse(listed, "")), fault.Internal, "without")
+	wantKind(t, "reverse a summary", errOf2(confighistory.Reverse(listed, "")), fault.Internal, "without")
 	if deleted := must.Get(w.reverse(large)).Request.Delete; len(deleted) != 101 {
 		t.Errorf("the undo deletes %d resources, want 101", len(deleted))
 	}
 }
 
-func TestRandomChangesUndoneInReverseRestoreEachDigest(t *testing.T) {
+func TestUndoingChangesInReverseRestoresEachDigest(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	for seed := range uint64(3) {
@@ -250,14 +250,14 @@ func TestHistoryDistinguishesRepeatedConfigurations(t *testing.T) {
 	aAgain := w.set(titledRoute("r", "A"))
 	w.wantHistory(w.list().Changes, aAgain, b, a)
 
-	wantKind(t, "undo B", second(w.reverse(b)), fault.Conflict, "revision "+aAgain.String()+", by admin/ana")
+	wantKind(t, "undo B", errOf2(w.reverse(b)), fault.Conflict, "revision "+aAgain.String()+", by admin/ana")
 	w.undo(aAgain)
 	if !bytes.Equal(w.digest(), digestOfB) {
 		t.Error("undoing the second A did not restore B")
 	}
 }
 
-func TestUndoNeverOverwritesALaterChange(t *testing.T) {
+func TestUndoNeverOverwritesLaterChange(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	w.set(titledRoute("updated", "old") + titledRoute("deleted", "old"))
@@ -272,8 +272,8 @@ func TestUndoNeverOverwritesALaterChange(t *testing.T) {
 		latest := w.set(titledRoute(name, "latest"))
 		digest := w.digest()
 
-		wantKind(t, name, second(w.reverse(at)), fault.Conflict, "again in revision "+latest.String())
-		wantKind(t, name, second(w.Apply(t.Context(), "admin/ana", planned.Request)), fault.Conflict, name)
+		wantKind(t, name, errOf2(w.reverse(at)), fault.Conflict, "again in revision "+latest.String())
+		wantKind(t, name, errOf2(w.Apply(t.Context(), "admin/ana", planned.Request)), fault.Conflict, name)
 		if !bytes.Equal(w.digest(), digest) {
 			t.Errorf("%s: the refused undo changed the configuration", name)
 		}
@@ -290,7 +290,7 @@ func TestHistoryShowsRestores(t *testing.T) {
 	digestOfB := w.digest()
 
 	restored := w.restoreSnapshot(withA)
-	wantKind(t, "undo B", second(w.reverse(b)), fault.Conflict, "by a snapshot restore")
+	wantKind(t, "undo B", errOf2(w.reverse(b)), fault.Conflict, "by a snapshot restore")
 	undone := w.undo(restored)
 
 	emptied := w.restoreSnapshot(unconfigured)
@@ -303,7 +303,7 @@ func TestHistoryShowsRestores(t *testing.T) {
 	}
 }
 
-func TestHistoryKeepsItsRevisionsInANewEngine(t *testing.T) {
+func TestHistoryKeepsRevisionsInNewStore(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	check := func(when string) {
@@ -325,7 +325,7 @@ func TestHistoryKeepsItsRevisionsInANewEngine(t *testing.T) {
 	check("after a restore")
 }
 
-func TestHistoryEndsAtAMissingOrDamagedRecord(t *testing.T) {
+func TestHistoryEndsAtMissingOrDamagedRecord(t *testing.T) {
 	t.Parallel()
 	damaged := func(spoil func(record []byte) []byte) func(*historyWorld) store.Revision {
 		return func(w *historyWorld) store.Revision {
@@ -365,8 +365,8 @@ func TestHistoryEndsAtAMissingOrDamagedRecord(t *testing.T) {
 				}
 			}
 
-			wantKind(t, "undo at the gap", second(w.reverse(gap)), fault.Invalid, "the history ends there")
-			wantKind(t, "undo before it", second(w.reverse(earlier)), fault.NotFound, "does not reach back")
+			wantKind(t, "undo at the gap", errOf2(w.reverse(gap)), fault.Invalid, "the history ends there")
+			wantKind(t, "undo before it", errOf2(w.reverse(earlier)), fault.NotFound, "does not reach back")
 			w.undo(later)
 		})
 	}
@@ -386,7 +386,7 @@ func (w *historyWorld) storeUnchecked(yaml, reason string) store.Revision {
 	}))
 }
 
-func TestUndoNeitherLeaksLosesNorRestoresAPrivateKey(t *testing.T) {
+func TestUndoNeverLeaksLosesOrRestoresPrivateKey(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	hiddenAndRefused := func(at store.Revision) {
@@ -398,7 +398,7 @@ func TestUndoNeitherLeaksLosesNorRestoresAPrivateKey(t *testing.T) {
 				t.Errorf("GetConfigChange as %s = %s, want the private key replaced by a placeholder", role, text)
 			}
 		}
-		wantKind(t, "undo", second(w.reverse(at)), fault.Invalid, "Route/r contains a private key")
+		wantKind(t, "undo", errOf2(w.reverse(at)), fault.Invalid, "Route/r contains a private key")
 	}
 
 	route := titledRoute("r", "A")
@@ -414,7 +414,7 @@ func TestUndoNeitherLeaksLosesNorRestoresAPrivateKey(t *testing.T) {
 	hiddenAndRefused(w.set(route))
 }
 
-func TestUndoRestoresNoSecretKeyOrRevocation(t *testing.T) {
+func TestUndoDoesNotAffectSecretsKeysOrRevocations(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	key := w.issue(nil)
@@ -425,8 +425,8 @@ func TestUndoRestoresNoSecretKeyOrRevocation(t *testing.T) {
 	secretDeleted := must.Get(w.DeleteSecret(t.Context(), "admin/ana", "token"))
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(key.ID()))
 	must.Do(t, err)
-	must.Do(t, revokeUser(w.world, "bob"))
-	wantKind(t, "undo a secret", second(w.reverse(secretDeleted)), fault.NotFound, "no resource was changed")
+	must.Do(t, revokeUser(w.fixture, "bob"))
+	wantKind(t, "undo a secret", errOf2(w.reverse(secretDeleted)), fault.NotFound, "no resource was changed")
 
 	undo := must.Get(w.reverse(at))
 	if len(undo.Warnings) != 1 || !strings.Contains(undo.Warnings[0], "Service/ci is created again") {
@@ -438,10 +438,10 @@ func TestUndoRestoresNoSecretKeyOrRevocation(t *testing.T) {
 	if after.Keys[key.ID()].RevokedAt.IsZero() || after.Revocations[keyring.RevokeSubject]["okta/bob"] == nil {
 		t.Error("the undo lifted a revocation")
 	}
-	wantKind(t, "the secret", second(w.DeleteSecret(t.Context(), "admin/ana", "token")), fault.NotFound, "")
+	wantKind(t, "the secret", errOf2(w.DeleteSecret(t.Context(), "admin/ana", "token")), fault.NotFound, "")
 }
 
-func TestUndoWarnsAboutTerraformAndKeepsTheOwner(t *testing.T) {
+func TestUndoWarnsAboutTerraformAndKeepsOwner(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	wantWarning := func(at store.Revision, ref string) {

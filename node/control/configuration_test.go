@@ -55,7 +55,7 @@ func wantActions(t *testing.T, what string, changes []*iapmeshv1.ResourceChange,
 	}
 }
 
-func (w *world) blobs() int {
+func (w *fixture) blobs() int {
 	w.t.Helper()
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixBlob)
 	must.Do(w.t, err)
@@ -114,10 +114,10 @@ func TestApplyAndDelete(t *testing.T) {
 	}
 }
 
-func TestARefusedApplyWritesNothing(t *testing.T) {
+func TestRejectedApplyWritesNothing(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, zones("inner")))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, zones("inner")))))
 	read, err := w.Resources(t.Context(), "Zone", "inner")
 	must.Do(t, err)
 
@@ -160,11 +160,11 @@ func TestARefusedApplyWritesNothing(t *testing.T) {
 
 	good := apply(t, "kind: Zone\nname: inner\nparents: [outer]\n"+zones("outer"))
 	good.Base = read.Hashes
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", good)))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", good)))
 }
 
 // Resources that do not fit in one commit still take effect all at once, or not at all.
-func TestALargeApplyIsOneConfiguration(t *testing.T) {
+func TestLargeApplyIsAtomic(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	const n = 450
@@ -174,7 +174,7 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 			Spec: fmt.Appendf(nil, `{"kind":"Zone","name":"z-%d"}`, i)})
 	}
 
-	w.engine.setSpoil(func(txn store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(txn store.Txn) (bool, error) {
 		for _, e := range txn.Puts {
 			if e.Key == state.PathManifest {
 				return false, fault.New(fault.Unavailable, "the last commit does not come through")
@@ -191,7 +191,7 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 			w.view().Config.Digest, w.blobs())
 	}
 
-	w.engine.setSpoil(nil)
+	w.engine.setCommitHook(nil)
 	done, err := w.Apply(t.Context(), "admin/ana", req)
 	must.Do(t, err)
 	got, err := w.Resources(t.Context(), "", "")
@@ -205,13 +205,13 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 }
 
 // Concurrent applies of different resources must not overwrite each other.
-func TestRacingApplies(t *testing.T) {
+func TestConcurrentAppliesAllTakeEffect(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	errs := make(chan error, 6)
 	for i := range cap(errs) {
 		req := apply(t, zones(fmt.Sprintf("z-%d", i)))
-		go func() { errs <- second(w.Apply(t.Context(), "admin/ana", req)) }()
+		go func() { errs <- errOf2(w.Apply(t.Context(), "admin/ana", req)) }()
 	}
 
 	for range cap(errs) {
@@ -226,11 +226,11 @@ func TestRacingApplies(t *testing.T) {
 }
 
 // The secret's value must not appear in API responses, in the store or in the audit log.
-func TestASecretIsNeverReadBack(t *testing.T) {
+func TestSecretValueIsNeverReadBack(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	const canary = "canary-5f1e"
-	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte(canary))))
+	must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte(canary))))
 
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
@@ -253,14 +253,14 @@ func TestASecretIsNeverReadBack(t *testing.T) {
 }
 
 // Persistent conflicts, as after a lost term, are reported as Unavailable. Other store errors are Internal.
-func TestALostLead(t *testing.T) {
+func TestApplyReportsCommitFailuresByKind(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	w.engine.setSpoil(func(store.Txn) (bool, error) { return false, fault.New(fault.Conflict, "another term") })
+	w.engine.setCommitHook(func(store.Txn) (bool, error) { return false, fault.New(fault.Conflict, "another term") })
 	_, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("a")))
 	wantKind(t, "conflicts without end", err, fault.Unavailable, "try again")
 
-	w.engine.setSpoil(func(store.Txn) (bool, error) { return false, errors.New("the disk") })
+	w.engine.setCommitHook(func(store.Txn) (bool, error) { return false, errors.New("the disk") })
 	_, err = w.Apply(t.Context(), "admin/ana", apply(t, zones("a")))
 	wantKind(t, "an engine that fails", err, fault.Internal, "the disk")
 }

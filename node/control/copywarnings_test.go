@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheStatusSaysWhenRecordsHaveOneCopy(t *testing.T) {
+func TestStatusWarnsWhenAuditRecordsHaveOneCopy(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	roles := []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
@@ -18,7 +18,7 @@ func TestTheStatusSaysWhenRecordsHaveOneCopy(t *testing.T) {
 	reports := func(node string, uncopied ...*iapmeshv1.UncopiedAggregator) {
 		w.Reports.Set(node, &iapmeshv1.NodeReport{Roles: roles, UncopiedAggregators: uncopied})
 	}
-	says := func(when string, want ...string) {
+	wantWarnings := func(when string, want ...string) {
 		t.Helper()
 		status, err := w.Status(t.Context())
 		must.Do(t, err)
@@ -36,18 +36,18 @@ func TestTheStatusSaysWhenRecordsHaveOneCopy(t *testing.T) {
 	const oneCopy = "audit records on a are not replicated: aggregator b "
 	a := join("a")
 	reports(a)
-	says("a single aggregator")
+	wantWarnings("a single aggregator")
 
 	b := join("b")
-	says("b is down, but not for long")
+	wantWarnings("b is down, but not for long")
 	reports(a, &iapmeshv1.UncopiedAggregator{NodeId: b, Error: "connection refused"})
-	says("b is down for long", oneCopy+"is down")
+	wantWarnings("b is down for long", oneCopy+"is down")
 
 	reports(a)
 	reports(b, &iapmeshv1.UncopiedAggregator{NodeId: a})
-	says("b is behind", oneCopy+"is still copying them")
+	wantWarnings("b is behind", oneCopy+"is still copying them")
 	reports(b, &iapmeshv1.UncopiedAggregator{NodeId: a, Error: "no space left" + strings.Repeat("!", 1000)})
-	says("b cannot write", oneCopy+"cannot copy them: no space left")
+	wantWarnings("b cannot write", oneCopy+"cannot copy them: no space left")
 	reports(join("c"))
-	says("a third one has the second copy")
+	wantWarnings("a third one has the second copy")
 }

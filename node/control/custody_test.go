@@ -18,7 +18,7 @@ import (
 )
 
 // authorityStates lists the states of all CAs in order of age, each followed by a space.
-func (w *world) authorities() (states string) {
+func (w *fixture) authorityStates() (states string) {
 	for _, a := range w.view().Keyring.AuthoritiesByAge() {
 		states += string(a.State) + " "
 	}
@@ -26,7 +26,7 @@ func (w *world) authorities() (states string) {
 }
 
 // certificate renews a node's certificate, and returns the chain that the node would present.
-func (w *world) certificate(j *joiner) []*x509.Certificate {
+func (w *fixture) certificate(j *joiner) []*x509.Certificate {
 	w.t.Helper()
 	csr, err := keyring.NewCSR(j.node)
 	must.Do(w.t, err)
@@ -42,7 +42,7 @@ func (w *world) certificate(j *joiner) []*x509.Certificate {
 	return chain
 }
 
-func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
+func TestCARotatesOnceAllLiveNodesKnowNextCA(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.clock.advance(time.Minute)
@@ -53,9 +53,9 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 	serial, at, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	must.Do(t, err)
 	next := w.view().Keyring.Authorities[serial]
-	if w.authorities() != "active prepared " || next.Revision != at {
+	if w.authorityStates() != "active prepared " || next.Revision != at {
 		t.Fatalf("CA states = %q after the rotation at revision %s, and the new CA has revision %s; want \"active prepared \" and equal revisions",
-			w.authorities(), at, next.Revision)
+			w.authorityStates(), at, next.Revision)
 	}
 
 	_, _, err = w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
@@ -67,12 +67,12 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 
 	w.allNodesReport(web) // web-1 is live, but has not acknowledged the new CA
 	w.settled()
-	if got := w.authorities(); got != "active prepared " {
+	if got := w.authorityStates(); got != "active prepared " {
 		t.Fatalf("CA states = %q, want \"active prepared \" while a live node has not acknowledged the new CA", got)
 	}
 
 	w.eventually("the next CA is active",
-		func() bool { w.allNodesReport(); return w.authorities() == "retired active " })
+		func() bool { w.allNodesReport(); return w.authorityStates() == "retired active " })
 
 	chain := w.certificate(web)
 	if !next.Signed(chain[0]) || len(chain) != 4 {
@@ -109,7 +109,7 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 	}
 }
 
-func TestAnAuthorityIsForgottenOnceNothingHangsOnIt(t *testing.T) {
+func TestRetiredCAIsPrunedOnceNothingDependsOnIt(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.clock.advance(time.Minute)
@@ -118,7 +118,7 @@ func TestAnAuthorityIsForgottenOnceNothingHangsOnIt(t *testing.T) {
 	_, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	must.Do(t, err)
 	w.eventually("the next CA is active",
-		func() bool { w.allNodesReport(); return w.authorities() == "retired active " })
+		func() bool { w.allNodesReport(); return w.authorityStates() == "retired active " })
 	if holds := keyring.Holds(*w.view().Keyring.Authorities[first], w.view().Keyring.Contents,
 		w.clock.now()); len(holds) != 3 {
 		t.Errorf("the retired CA is held by %v, want the first node, the administrator and the bootstrap key", holds)
@@ -127,12 +127,12 @@ func TestAnAuthorityIsForgottenOnceNothingHangsOnIt(t *testing.T) {
 	w.clock.advance(48 * time.Hour) // the node certificate and the key have expired, but not the administrator's certificate
 	w.certificate(w.firstNode)
 	w.settled()
-	if got := w.authorities(); got != "retired active " {
+	if got := w.authorityStates(); got != "retired active " {
 		t.Fatalf("CA states = %q, want \"retired active \" while the administrator depends on the old CA", got)
 	}
 
 	w.clock.advance(89 * 24 * time.Hour)
-	w.eventually("the retired CA is pruned", func() bool { w.allNodesReport(); return w.authorities() == "active " })
+	w.eventually("the retired CA is pruned", func() bool { w.allNodesReport(); return w.authorityStates() == "active " })
 	if v := w.view().Keyring; v.Secrets[keyring.GroupControl+"/ca-"+first] != nil ||
 		len(v.ActiveAuthority().CrossCertificates) != 0 {
 		t.Error("the pruned CA's private key or cross-certificate is still stored, want both deleted")
@@ -141,7 +141,7 @@ func TestAnAuthorityIsForgottenOnceNothingHangsOnIt(t *testing.T) {
 		func() bool { return len(w.auditLog.with(audit.KindRotation, "action", "ca.prune")) == 1 })
 }
 
-func TestAFourthRotationIsRefused(t *testing.T) {
+func TestCARotationIsRefusedAtMaxAuthorities(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for n := range keyring.MaxAuthorities - 1 {
@@ -158,50 +158,50 @@ func TestAFourthRotationIsRefused(t *testing.T) {
 		w.eventually("the next CA is active", func() bool {
 			w.allNodesReport()
 			return w.view().Keyring.ActiveAuthority() != nil && len(w.view().Keyring.Authorities) == n+2 &&
-				!bytes.Contains([]byte(w.authorities()), []byte("prepared"))
+				!bytes.Contains([]byte(w.authorityStates()), []byte("prepared"))
 		})
 	}
 	_, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	wantKind(t, "a fourth", err, fault.Exhausted, "get authorities")
 }
 
-func TestTheCARotatesBySchedule(t *testing.T) {
+func TestCARotatesOnSchedule(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.settings("ca_rotation: 24h")
 	w.clock.advance(23 * time.Hour)
 	w.settled()
-	if got := w.authorities(); got != "active " {
+	if got := w.authorityStates(); got != "active " {
 		t.Fatalf("CA states = %q before the rotation is due, want \"active \"", got)
 	}
 
 	w.clock.advance(time.Hour)
 	w.eventually("the next CA is active",
-		func() bool { w.allNodesReport(); return w.authorities() == "retired active " })
+		func() bool { w.allNodesReport(); return w.authorityStates() == "retired active " })
 
 	w.settings("ca_rotation: 0s")
 	w.clock.advance(48 * time.Hour)
 	w.settled()
-	if got := w.authorities(); got != "retired active " {
+	if got := w.authorityStates(); got != "retired active " {
 		t.Fatalf("CA states = %q with the schedule off, want \"retired active \" (no further rotation)", got)
 	}
 }
 
 // settings applies Settings with one more field.
-func (w *world) settings(field string) {
+func (w *fixture) settings(field string) {
 	w.t.Helper()
 	yaml := "kind: Settings\nname: mesh\nissuer: https://auth.test\nsign_in_host: auth.test\n" + field + "\n"
-	must.Do(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, yaml))))
+	must.Do(w.t, errOf2(w.Apply(w.t.Context(), "admin/ana", apply(w.t, yaml))))
 }
 
-func TestAnAudiencesKeyIsReplacedAndItsSecretsStay(t *testing.T) {
+func TestGroupKeyRotationKeepsSecrets(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	web := w.joined(w.boot, "web-1", "eu-west")
-	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "idp", []byte("s3cret"))))
+	must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "idp", []byte("s3cret"))))
 	for name, rotate := range map[string]func(context.Context) error{
 		"by an operator": func(ctx context.Context) error {
-			return second(w.Secrets.RotateRecipientGroup(ctx, "admin/ana", keyring.GroupProxies))
+			return errOf2(w.Secrets.RotateRecipientGroup(ctx, "admin/ana", keyring.GroupProxies))
 		},
 		"by schedule": func(context.Context) error { w.clock.advance(12 * time.Hour); return nil },
 	} {
@@ -247,14 +247,14 @@ func TestAnAudiencesKeyIsReplacedAndItsSecretsStay(t *testing.T) {
 }
 
 // secret decrypts a secret of the proxies' group as the given node.
-func (w *world) secret(j *joiner, name string) []byte {
+func (w *fixture) secret(j *joiner, name string) []byte {
 	w.t.Helper()
 	plain, err := seal.Member{Node: j.id(), Key: j.sealing}.Open(w.view().Keyring, keyring.GroupProxies, name)
 	must.Do(w.t, err)
 	return plain
 }
 
-func TestWhoeverIsQuarantinedOpensNothingThatIsWrittenFromThenOn(t *testing.T) {
+func TestQuarantinedNodeCannotDecryptNewSecrets(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.clock.advance(time.Minute)

@@ -17,7 +17,7 @@ import (
 
 // gossipReport returns the report of a node that has been running for an hour and cannot see the given
 // peers in gossip.
-func (w *world) gossipReport(n *keyring.Node, missed ...*keyring.Node) *iapmeshv1.NodeReport {
+func (w *fixture) gossipReport(n *keyring.Node, missed ...*keyring.Node) *iapmeshv1.NodeReport {
 	began := state.Stamp(w.Now().Add(-time.Hour))
 	r := &iapmeshv1.NodeReport{StartedAt: began, Addresses: state.AddressesProto(n.Addresses),
 		AuditLogEnd: &iapmeshv1.AuditLogEnd{}, Features: n.Features}
@@ -28,7 +28,7 @@ func (w *world) gossipReport(n *keyring.Node, missed ...*keyring.Node) *iapmeshv
 	return r
 }
 
-func TestGossipTellsCutOffFromDown(t *testing.T) {
+func TestGossipDistinguishesCutOffNodeFromDownNode(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.clock.advance(time.Minute)
@@ -91,7 +91,7 @@ func TestGossipTellsCutOffFromDown(t *testing.T) {
 
 // settledGossipWarnings lets the given nodes report for half a minute, as if they were the whole mesh, and
 // returns all gossip warnings from that time. A node is silent whenever report returns nil for it.
-func (w *world) settledGossipWarnings(
+func (w *fixture) settledGossipWarnings(
 	nodes []*keyring.Node, report func(n *keyring.Node, second int) *iapmeshv1.NodeReport,
 ) (all []*iapmeshv1.Warning) {
 	v, byID := *w.view(), map[string]*keyring.Node{}
@@ -116,7 +116,7 @@ func (w *world) settledGossipWarnings(
 	return all
 }
 
-func TestGossipWarningNamesTheNodeAtFault(t *testing.T) {
+func TestGossipWarningNamesIsolatedNodes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for name, tc := range map[string]struct {

@@ -7,9 +7,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/offline"
 )
 
-func TestRollbackOfControlNodeOutdatesOfflineBindings(t *testing.T) {
+func TestControlNodeRollbackInvalidatesOfflineBindings(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	defer w.lead(w.Controller)()
 	confirmNow := func() offline.Binding { return offline.Binding{Revision: w.view().Revision.Exact()} }
 

@@ -60,7 +60,7 @@ func (w *pkiWorld) sign(c crl) []byte {
 // wantRevoked fetches the lists, and expects exactly these of the serial numbers 1 to 5 to be refused.
 func (w *pkiWorld) wantRevoked(revoked ...int) {
 	w.t.Helper()
-	w.after(devicecrl.FetchEvery)
+	w.advanceAndFetch(devicecrl.FetchEvery)
 	for serial := 1; serial <= 5; serial++ {
 		valid := !slices.Contains(revoked, serial)
 		w.wantDevice(strconv.Itoa(serial), valid, valid)
@@ -68,7 +68,7 @@ func (w *pkiWorld) wantRevoked(revoked ...int) {
 }
 
 // reportCertificate issues a device certificate from ca and reports it to the leader.
-func (w *pkiWorld) show(ca *mdm.CA, template x509.Certificate) {
+func (w *pkiWorld) reportCertificate(ca *mdm.CA, template x509.Certificate) {
 	w.t.Helper()
 	template.Subject.CommonName = "c1"
 	c, err := ca.Issue(template)
@@ -76,7 +76,7 @@ func (w *pkiWorld) show(ca *mdm.CA, template x509.Certificate) {
 	w.samples.Add(w.view(), c.Leaf.Raw, time.Now())
 }
 
-func TestDeltaCRLSurvivesFailuresUntilABaseSupersedesIt(t *testing.T) {
+func TestDeltaCRLSurvivesFailuresUntilBaseSupersedesIt(t *testing.T) {
 	t.Parallel()
 	w, freshest := startPKI(t, listURL), []string{ldapURL, deltaURL}
 	w.lists[listURL] = w.sign(crl{number: 1, revoked: []int64{1, 2}, freshest: freshest})
@@ -156,12 +156,12 @@ func TestUnusableDeltaCRLWarnsAndLocksNobodyOut(t *testing.T) {
 	}
 }
 
-func TestDeltaCRLInCRLURL(t *testing.T) {
+func TestCRLURLsMustIncludeBaseOfDeltaCRL(t *testing.T) {
 	t.Parallel()
 	w := startPKI(t, deltaURL)
 	w.lists[listURL] = w.sign(crl{number: 1, revoked: []int64{1}, freshest: []string{ldapURL}})
 	w.lists[deltaURL] = w.sign(crl{number: 1, base: 1, revoked: []int64{2}})
-	w.after(0)
+	w.advanceAndFetch(0)
 	w.wantDevice("1", true, false)
 	w.wantWarning("points only to a delta CRL")
 
@@ -180,10 +180,10 @@ func TestDeltaCRLIsLearnedOnlyFromVerifiedCertificates(t *testing.T) {
 	template := x509.Certificate{ExtraExtensions: []pkix.Extension{mdm.FreshestCRL(deltaURL)}}
 	stranger, err := mdm.New("Laptops")
 	must.Do(t, err)
-	w.show(stranger, template)
+	w.reportCertificate(stranger, template)
 	w.wantRevoked()
 
-	w.show(w.ca, template)
+	w.reportCertificate(w.ca, template)
 	w.wantRevoked(1)
 	if w.samples.Next(w.view(), w.clock.now()) != nil {
 		t.Error("the certificate is still reported after its addresses were stored")
@@ -194,16 +194,16 @@ func TestDeltaCRLIsLearnedOnlyFromVerifiedCertificates(t *testing.T) {
 	w.wantRevoked(1, 2)
 }
 
-func TestIncompleteCRLWarnsAtOnce(t *testing.T) {
+func TestIncompleteCRLWarnsImmediately(t *testing.T) {
 	t.Parallel()
 	w := startPKI(t, listURL)
 	w.lists[listURL] = w.sign(crl{number: 1, revoked: []int64{1}, scope: listURL})
 	w.wantRevoked(1)
-	w.show(w.ca, x509.Certificate{CRLDistributionPoints: []string{ldapURL, listURL}})
+	w.reportCertificate(w.ca, x509.Certificate{CRLDistributionPoints: []string{ldapURL, listURL}})
 	w.wantRevoked(1)
 	w.wantWarning()
 
-	w.show(w.ca, x509.Certificate{CRLDistributionPoints: []string{otherURL}})
+	w.reportCertificate(w.ca, x509.Certificate{CRLDistributionPoints: []string{otherURL}})
 	w.wantRevoked(1)
 	w.wantWarning("is incomplete", otherURL)
 

@@ -16,22 +16,22 @@ import (
 )
 
 // demotingVoters is a fake Raft configuration that can also demote voters, as the embedded store can.
-type demoting struct{ *electorate }
+type demotingVoters struct{ *fakeVoters }
 
-func (e demoting) DemoteVoter(_ context.Context, id string) error {
+func (e demotingVoters) DemoteVoter(_ context.Context, id string) error {
 	return e.set(id, e.get(id).Address, false)
 }
 
 // votersWorld is a leader with additional voting control nodes, each in its own region.
 type votersWorld struct {
-	*world
-	members demoting
+	*fixture
+	members demotingVoters
 	others  []*joiner
 }
 
 func startVoters(t *testing.T, others int) *votersWorld {
 	t.Helper()
-	w := &votersWorld{world: newWorld(t), members: demoting{&electorate{members: map[string]rollout.Voter{}}}}
+	w := &votersWorld{fixture: newFixture(t), members: demotingVoters{&fakeVoters{members: map[string]rollout.Voter{}}}}
 	must.Do(t, w.members.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters = w.members })
 	w.start()
@@ -60,21 +60,21 @@ func (w *votersWorld) voters() (n int) {
 	return n
 }
 
-func TestFiveControlNodesBecomeOne(t *testing.T) {
+func TestShrinkingFromFiveNodesKeepsVoterCountOdd(t *testing.T) {
 	t.Parallel()
 	for name, remove := range map[string]func(*votersWorld, *joiner) error{
 		"leave": func(w *votersWorld, j *joiner) error {
-			_, err := w.server(as(j), nil).Leave(w.t.Context(), &iapmeshv1.LeaveRequest{})
+			_, err := w.server(callerIs(j), nil).Leave(w.t.Context(), &iapmeshv1.LeaveRequest{})
 			if w.voters()%2 == 0 {
 				w.t.Errorf("Leave returned with %d voters, want an odd number", w.voters())
 			}
 			return err
 		},
 		"delete": func(w *votersWorld, j *joiner) error {
-			return second(w.Provision.RemoveNode(txn.WithCaller(w.t.Context(), "admin/ana"),
+			return errOf2(w.Provision.RemoveNode(txn.WithCaller(w.t.Context(), "admin/ana"),
 				&iapmeshv1.RemoveNodeRequest{Node: j.id()}))
 		},
-		"revoke": func(w *votersWorld, j *joiner) error { return second(w.revoke(onNode, j.id(), false)) },
+		"revoke": func(w *votersWorld, j *joiner) error { return errOf2(w.revoke(onNode, j.id(), false)) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -98,13 +98,13 @@ func TestFiveControlNodesBecomeOne(t *testing.T) {
 	}
 }
 
-func TestADeadControlNodeDoesNotKeepTheVote(t *testing.T) {
+func TestDeadControlNodeIsDemotedFirst(t *testing.T) {
 	t.Parallel()
 	w := startVoters(t, 4)
 	dead := w.others[1]
 	w.members.silence(dead.id(), time.Hour)
 
-	must.Do(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
+	must.Do(t, errOf2(w.server(callerIs(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
 	if _, voter := w.members.votes(dead); voter || w.voters() != 3 {
 		t.Errorf("voters = %d and the dead node votes = %t, want 3 and false", w.voters(), voter)
 	}
@@ -112,10 +112,10 @@ func TestADeadControlNodeDoesNotKeepTheVote(t *testing.T) {
 
 // A node that has just stopped still counts as live. If it became a voter, the mesh could not commit
 // anything.
-func TestTheVoteDoesNotMoveToANodeThatHasJustStopped(t *testing.T) {
+func TestJustStoppedNodeDoesNotBecomeVoter(t *testing.T) {
 	t.Parallel()
 	w := startVoters(t, 2)
-	must.Do(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
+	must.Do(t, errOf2(w.server(callerIs(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
 	w.members.silence(w.others[1].id(), keyring.LiveWithin)
 
 	_, err := w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{})

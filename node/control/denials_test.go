@@ -15,7 +15,7 @@ import (
 )
 
 // signedDenial returns the wire form of a denial signed with an administrator's key.
-func (w *world) signedDenial(
+func (w *fixture) signedDenial(
 	key ed25519.PrivateKey, kind keyring.DenialKind, value string, change func(*keyring.SignedDenial),
 ) []byte {
 	w.t.Helper()
@@ -34,7 +34,7 @@ func (w *world) signedDenial(
 
 func block(d *keyring.SignedDenial) { d.Block = true }
 
-func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
+func TestSignedDenialIsCommittedOnceAsRevocation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(nil)
@@ -44,7 +44,7 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 	ring := func() *keyring.Snapshot { return w.view().Keyring }
 	eve := w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", block)
 	// A second denial of the same user, which someone withholds until after the block is lifted.
-	kept := w.signedDenial(w.admin, keyring.DenySubject, "okta/eve",
+	withheld := w.signedDenial(w.admin, keyring.DenySubject, "okta/eve",
 		func(d *keyring.SignedDenial) { d.Block, d.Nonce[0] = true, 1 })
 
 	for _, raw := range [][]byte{
@@ -66,8 +66,8 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 	}
 
 	w.clock.advance(time.Minute)
-	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/eve")))
-	for _, raw := range [][]byte{eve, kept} {
+	must.Do(t, errOf2(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/eve")))
+	for _, raw := range [][]byte{eve, withheld} {
 		must.Do(t, w.Provision.CommitDenial(t.Context(), raw))
 		if ring().Blocked("okta/eve") != nil {
 			t.Fatal("a denial signed before the lift blocked the user again, want it ignored")
@@ -85,7 +85,7 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 		func() bool { return len(ring().Lifted) == 0 })
 }
 
-func TestSignedDenialsThatDoNotCount(t *testing.T) {
+func TestInvalidSignedDenialsAreRejected(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	bobKey := newKey(t)

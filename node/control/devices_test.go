@@ -34,7 +34,7 @@ import (
 const onDevice = iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE
 
 // addLaptops applies the DeviceAuthority laptops with a new CA.
-func (w *world) addLaptops(crlURLs ...string) *mdm.CA {
+func (w *fixture) addLaptops(crlURLs ...string) *mdm.CA {
 	w.t.Helper()
 	ca, err := mdm.New("Laptops")
 	must.Do(w.t, err)
@@ -42,13 +42,13 @@ func (w *world) addLaptops(crlURLs ...string) *mdm.CA {
 	return ca
 }
 
-func (w *world) applyLaptops(ca *mdm.CA, crlURLs ...string) {
+func (w *fixture) applyLaptops(ca *mdm.CA, crlURLs ...string) {
 	w.t.Helper()
 	lists := ""
 	if len(crlURLs) > 0 {
 		lists = `, crl_url: ["` + strings.Join(crlURLs, `", "`) + `"]`
 	}
-	must.Do(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, fmt.Sprintf(`
+	must.Do(w.t, errOf2(w.Apply(w.t.Context(), "admin/ana", apply(w.t, fmt.Sprintf(`
 {kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com,
  device_url: "https://device.example.com"}
 ---
@@ -57,12 +57,12 @@ func (w *world) applyLaptops(ca *mdm.CA, crlURLs ...string) {
 
 // refusesDevice reports whether a session of ana is revoked, given its device ID in laptops and the
 // revision at which it was issued.
-func (w *world) refusesDevice(id string, minted revision.Revision) bool {
+func (w *fixture) refusesDevice(id string, minted revision.Revision) bool {
 	who := &identity.Identity{Subject: "okta/ana", Device: &identity.Device{Authority: "laptops", ID: id}}
 	return w.view().Keyring.RevocationOf(who, "sid", minted) != nil
 }
 
-func TestRevocationOfADevice(t *testing.T) {
+func TestDeviceRevocationBlockAndLift(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.addLaptops()
@@ -75,30 +75,30 @@ func TestRevocationOfADevice(t *testing.T) {
 		t.Error("after revoking a device, want its earlier sessions refused and no others")
 	}
 
-	must.Do(t, second(w.revoke(onDevice, "laptops/C02XK1", true)))
-	must.Do(t, second(w.revoke(onDevice, "laptops/C02XK1", false)))
+	must.Do(t, errOf2(w.revoke(onDevice, "laptops/C02XK1", true)))
+	must.Do(t, errOf2(w.revoke(onDevice, "laptops/C02XK1", false)))
 	if !w.refusesDevice("C02XK1", w.view().Revision) {
 		t.Error("a new session on a blocked device is accepted, want it refused")
 	}
 
-	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeDevice, "laptops/C02XK1")))
+	must.Do(t, errOf2(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeDevice, "laptops/C02XK1")))
 	if w.refusesDevice("C02XK1", w.view().Revision) || !w.refusesDevice("C02XK1", at) {
 		t.Error("after the lift, want only the earlier sessions refused")
 	}
 
 	for _, name := range []string{"C02XK1", "laptops/", "laptops/a\nb", "laptops/" + strings.Repeat("x", 401)} {
-		wantKind(t, name, second(w.revoke(onDevice, name, false)), fault.Invalid, "")
+		wantKind(t, name, errOf2(w.revoke(onDevice, name, false)), fault.Invalid, "")
 	}
 }
 
-func TestRevocationOfADeviceNeedsItsFeature(t *testing.T) {
+func TestDeviceRevocationRequiresFeatureOnAllNodes(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.runs(w.joined(w.issue(nil), "px", "eu-west"), feature.Missing(feature.All().Names(), []string{feature.Devices}))
-	w.wantOutdated("revoke", second(w.revoke(onDevice, "laptops/c1", true)), feature.Text([]string{feature.Devices}), "px")
+	w.wantOutdated("revoke", errOf2(w.revoke(onDevice, "laptops/c1", true)), feature.Text([]string{feature.Devices}), "px")
 }
 
-func TestRevocationOfADeviceNamesWhoseSessionsEnd(t *testing.T) {
+func TestDeviceRevocationReportsEndedSessions(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.addLaptops()
@@ -130,27 +130,27 @@ func TestRevocationOfADeviceNamesWhoseSessionsEnd(t *testing.T) {
 			t.Errorf("Revoke(%s) = %v, %v; want the warning %q", device, resp, err, want)
 		}
 	}
-	wantKind(t, "a misspelt authority", second(revoke("laptop/c1")), fault.NotFound, `did you mean "laptops"`)
+	wantKind(t, "a misspelt authority", errOf2(revoke("laptop/c1")), fault.NotFound, `did you mean "laptops"`)
 }
 
-func TestBlockOfADeviceComesBack(t *testing.T) {
+func TestDeviceBlockIsRecoveredFromDenialsAndRestores(t *testing.T) {
 	t.Parallel()
-	blockIt := func(w *world) { must.Do(w.t, second(w.revoke(onDevice, "laptops/C1", true))) }
-	restores := func(w *world, in restore.Input) {
-		must.Do(w.t, third(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(in))))
+	blockIt := func(w *fixture) { must.Do(w.t, errOf2(w.revoke(onDevice, "laptops/C1", true))) }
+	restores := func(w *fixture, in restore.Input) {
+		must.Do(w.t, errOf3(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(in))))
 	}
-	for name, happens := range map[string]func(w *world){
-		"by a signed denial": func(w *world) {
+	for name, happens := range map[string]func(w *fixture){
+		"by a signed denial": func(w *fixture) {
 			must.Do(w.t, w.Provision.CommitDenial(w.t.Context(), w.signedDenial(w.admin, keyring.DenyDevice, "laptops/c1", block)))
 		},
-		"from a node that has not forgotten it": func(w *world) {
+		"from a node that has not forgotten it": func(w *fixture) {
 			earlier := w.entries()
 			blockIt(w)
 			for _, d := range w.forget(earlier).Denials {
 				must.Do(w.t, w.Provision.Deny(w.t.Context(), "leader", &d, nil))
 			}
 		},
-		"after the restore of an older snapshot": func(w *world) {
+		"after the restore of an older snapshot": func(w *fixture) {
 			in := w.saved()
 			blockIt(w)
 			restores(w, in)
@@ -158,18 +158,18 @@ func TestBlockOfADeviceComesBack(t *testing.T) {
 				w.t.Errorf("restore status = %v, want it to list the device's block", s)
 			}
 		},
-		"by the report of a node after a restore": func(w *world) {
+		"by the report of a node after a restore": func(w *fixture) {
 			restores(w, w.saved())
-			req := tells(w.t, w.firstNode.id(), w.firstNode.node, w.view().Revision.Epoch, [32]byte{1},
+			req := denialReport(w.t, w.firstNode.id(), w.firstNode.node, w.view().Revision.Epoch, [32]byte{1},
 				keyring.Denial{Kind: keyring.DenyDevice, Value: "laptops/c1", Block: true, At: w.clock.now(), By: "admin/ana"})
-			must.Do(w.t, second(w.Restores.ReportDenials(w.t.Context(), req, [32]byte{1})))
+			must.Do(w.t, errOf2(w.Restores.ReportDenials(w.t.Context(), req, [32]byte{1})))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			w := startRegions(t)
 			w.addLaptops()
-			happens(w.world)
+			happens(w.fixture)
 			if !w.refusesDevice("C1", w.view().Revision) {
 				t.Error("the device is not blocked, want the block in force")
 			}
@@ -182,7 +182,7 @@ const listURL, otherURL = "http://pki.invalid/a.crl", "http://pki.invalid/b.crl"
 // pkiWorld is a leader whose DeviceAuthority laptops has a revocation list. Its fetcher runs only when the
 // test calls advanceAndFetch.
 type pkiWorld struct {
-	*world
+	*fixture
 	ca      *mdm.CA
 	fetcher *devicecrl.Fetcher
 	lists   map[string][]byte // by URL
@@ -192,7 +192,7 @@ type pkiWorld struct {
 
 func startPKI(t *testing.T, urls ...string) *pkiWorld {
 	t.Helper()
-	w := &pkiWorld{world: startRegions(t).world, lists: map[string][]byte{}}
+	w := &pkiWorld{fixture: startRegions(t).fixture, lists: map[string][]byte{}}
 	w.ca = w.addLaptops(urls...)
 	w.restart()
 	return w
@@ -231,7 +231,7 @@ func (w *pkiWorld) publish(number int64, serials ...int64) []byte {
 	return list
 }
 
-func (w *pkiWorld) after(d time.Duration) {
+func (w *pkiWorld) advanceAndFetch(d time.Duration) {
 	w.t.Helper()
 	w.clock.advance(d)
 	must.Do(w.t, w.fetcher.Round(w.t.Context()))
@@ -261,25 +261,25 @@ func (w *pkiWorld) wantWarning(texts ...string) {
 	}
 }
 
-func TestRevocationListFollowsItsCA(t *testing.T) {
+func TestCRLIsFetchedAndEnforced(t *testing.T) {
 	t.Parallel()
 	w := startPKI(t, listURL)
-	w.after(0)
+	w.advanceAndFetch(0)
 	w.wantDevice("1a", true, false)
 	w.wantWarning("new device checks for laptops fail", "has no revocation list", "answers 404")
 
 	w.publish(1, 0xb2)
-	w.after(devicecrl.RetryEvery)
+	w.advanceAndFetch(devicecrl.RetryEvery)
 	w.wantDevice("1a", true, true)
 	w.wantDevice("b2", false, false)
 	w.wantWarning()
 
 	w.publish(2, 0xb2, 0x1a)
-	w.after(devicecrl.RetryEvery)
+	w.advanceAndFetch(devicecrl.RetryEvery)
 	if w.fetches.Load() != 2 {
 		t.Errorf("fetches = %d, want 2, with none added before FetchEvery has passed", w.fetches.Load())
 	}
-	w.after(devicecrl.FetchEvery)
+	w.advanceAndFetch(devicecrl.FetchEvery)
 	w.wantDevice("1a", false, false)
 	w.wantDevice("100", true, true)
 	if len(w.auditLog.with(audit.KindRevocation, "added", "1a")) != 1 {
@@ -288,20 +288,20 @@ func TestRevocationListFollowsItsCA(t *testing.T) {
 
 	w.applyLaptops(w.ca)
 	w.wantDevice("1a", true, true)
-	w.after(0)
+	w.advanceAndFetch(0)
 	if len(w.view().DeviceCRLs()) > 0 {
 		t.Error("a CRL is still stored after crl_url was removed, want none")
 	}
 }
 
-func TestRevocationListIsNeverReplacedByAnOlderOrForeignOne(t *testing.T) {
+func TestCRLIsNeverReplacedByOlderOrForeignList(t *testing.T) {
 	t.Parallel()
 	w := startPKI(t, listURL)
 	olderDate := w.publish(9)
 	w.clock.advance(time.Minute)
 	lowerNumber := w.publish(2, 0x77, 0x78)
 	w.publish(3, 0x1a)
-	w.after(0)
+	w.advanceAndFetch(0)
 
 	stranger, err := mdm.New("Laptops")
 	must.Do(t, err)
@@ -314,48 +314,48 @@ func TestRevocationListIsNeverReplacedByAnOlderOrForeignOne(t *testing.T) {
 	}{{olderDate, "is older"}, {lowerNumber, "is older"}, {foreign, "is not signed by"}} {
 		w.restart()
 		w.lists[listURL] = tc.list
-		w.after(0)
+		w.advanceAndFetch(0)
 		w.wantWarning()
-		w.after(devicecrl.WarnAfter)
+		w.advanceAndFetch(devicecrl.WarnAfter)
 		w.wantDevice("1a", false, false)
 		w.wantDevice("77", true, true)
 		w.wantWarning("is not receiving CRL updates", tc.says)
 	}
 
 	w.publish(1, 0x77) // the CA was restored from a backup
-	w.after(devicecrl.RetryEvery)
+	w.advanceAndFetch(devicecrl.RetryEvery)
 	w.wantDevice("77", false, false)
 	w.wantWarning()
 }
 
-func TestRevocationListThatIsOutOfDateRefusesOnlyNewChecks(t *testing.T) {
+func TestExpiredCRLRefusesOnlyNewDeviceChecks(t *testing.T) {
 	t.Parallel()
 	w := startPKI(t, listURL)
 	w.publish(1, 0xb2)
-	w.after(0)
+	w.advanceAndFetch(0)
 
-	w.after(time.Hour)
+	w.advanceAndFetch(time.Hour)
 	w.wantDevice("1a", true, false)
 	w.wantDevice("b2", false, false)
 
 	w.restart()
 	w.wantWarning("new device checks for laptops fail", "out of date")
-	w.after(0)
+	w.advanceAndFetch(0)
 
 	w.publish(2, 0xb2)
-	w.after(devicecrl.RetryEvery)
+	w.advanceAndFetch(devicecrl.RetryEvery)
 	w.wantDevice("1a", true, true)
 	w.wantWarning()
 }
 
-func TestRevocationListWithOnlyNewDatesIsRarelyCommitted(t *testing.T) {
+func TestCRLWithOnlyNewDatesIsRarelyCommitted(t *testing.T) {
 	t.Parallel()
 	w := startPKI(t, listURL)
 
 	commits := map[revision.Revision]bool{}
 	for number := range int64(14) {
 		w.publish(number, 0xb2)
-		w.after(5 * time.Minute)
+		w.advanceAndFetch(5 * time.Minute)
 		w.wantDevice("1a", true, true)
 		commits[w.written(state.PrefixDeviceCRL+w.view().Config.DeviceCAs[0].Fingerprint)] = true
 	}
@@ -364,11 +364,11 @@ func TestRevocationListWithOnlyNewDatesIsRarelyCommitted(t *testing.T) {
 	}
 }
 
-func TestRevocationListInPartsRefusesNewChecks(t *testing.T) {
+func TestPartitionedCRLRefusesNewDeviceChecks(t *testing.T) {
 	t.Parallel()
 	w := startPKI(t, listURL, otherURL)
 	w.lists[otherURL] = w.publish(1, 0xb2) // the second URL mirrors the first
-	w.after(0)
+	w.advanceAndFetch(0)
 	w.wantDevice("1a", true, true)
 
 	for i, url := range []string{listURL, otherURL} {
@@ -381,7 +381,7 @@ func TestRevocationListInPartsRefusesNewChecks(t *testing.T) {
 	}
 
 	for range 2 {
-		w.after(devicecrl.FetchEvery)
+		w.advanceAndFetch(devicecrl.FetchEvery)
 		w.wantDevice("1a", true, false)
 		w.wantDevice("b2", false, false)
 		w.wantWarning("divided")

@@ -15,10 +15,10 @@ import (
 
 // A node that is quarantined and then revoked could also decrypt its region's assertion key. That key must
 // stop verifying, whether the node is revoked directly or through its provisioning key.
-func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
+func TestRevokingQuarantinedNodeRevokesItsAssertionKey(t *testing.T) {
 	t.Parallel()
-	for name, revoke := range map[string]func(w *world, key string) error{
-		"the node": func(w *world, _ string) error {
+	for name, revoke := range map[string]func(w *fixture, key string) error{
+		"the node": func(w *fixture, _ string) error {
 			blast, err := w.blastRadius("web-1")
 			if err == nil && len(blast.SigningKeys) == 0 {
 				w.t.Error("the preview lists no signing key, want the assertion key")
@@ -28,8 +28,8 @@ func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 			must.Do(w.t, reallyErr)
 			return err
 		},
-		"its key": func(w *world, key string) error {
-			return fourth(w.Provision.RevokeKey(w.t.Context(), "admin/ana",
+		"its key": func(w *fixture, key string) error {
+			return errOf4(w.Provision.RevokeKey(w.t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: key, Cascade: iapmeshv1.Cascade_CASCADE_KILL}))
 		},
 	} {
@@ -41,7 +41,7 @@ func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 			j, second := w.joined(secret, "web-1", "eu-west"), w.joined(secret, "web-2", "eu-west")
 			first := w.view().Keyring.ActiveAssertionKey("eu-west", "")
 
-			must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
+			must.Do(t, errOf4(w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})))
 			w.eventually("the quarantined nodes are removed from the assertion group", func() bool {
 				group := keyring.AssertionGroup("eu-west", "")
@@ -65,18 +65,18 @@ func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 
 // A control node could decrypt the assertion keys of every region. If there are more than fit in one
 // commit, the keys are revoked first and the node last.
-func TestRevokingAQuarantinedControlNodeTakesEveryAssertionKey(t *testing.T) {
+func TestRevokingQuarantinedControlNodeRevokesAllAssertionKeys(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	for name, revoke := range map[string]func(w *world, key string) error{
-		"the node": func(w *world, _ string) error {
+	for name, revoke := range map[string]func(w *fixture, key string) error{
+		"the node": func(w *fixture, _ string) error {
 			_, _, err := w.Provision.Revoke(w.t.Context(), "admin/ana",
 				&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "ctl-2"})
 			return err
 		},
-		"its key": func(w *world, key string) error {
-			return fourth(w.Provision.RevokeKey(w.t.Context(), "admin/ana",
+		"its key": func(w *fixture, key string) error {
+			return errOf4(w.Provision.RevokeKey(w.t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: key, Cascade: iapmeshv1.Cascade_CASCADE_KILL}))
 		},
 	} {

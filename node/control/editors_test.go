@@ -54,7 +54,7 @@ func settingsWith(role string) string {
 
 // editorWorld is a leader with one session, whose group edits the zone "shop".
 type editorWorld struct {
-	*world
+	*fixture
 	api     v1.ConfigServiceServer
 	history v1.ConfigHistoryServiceServer
 
@@ -68,7 +68,7 @@ type editorWorld struct {
 
 func startEditor(t *testing.T) *editorWorld {
 	t.Helper()
-	w := &editorWorld{world: newWorld(t), name: "sso/eve", onAuthorize: func() {}}
+	w := &editorWorld{fixture: newFixture(t), name: "sso/eve", onAuthorize: func() {}}
 
 	// Route.icon stands for a field of a later release. Its feature needs a name that views accept.
 	later := feature.Feature{Name: "console-port", Since: "9.0", Resources: []string{"Route.icon"}}
@@ -85,7 +85,7 @@ func startEditor(t *testing.T) *editorWorld {
 	w.Register(w, control.Local{})
 
 	w.ownerApplies(settingsWith(""), shopZone, outsideRoute(allowAll), ssoProvider)
-	must.Do(t, (&callWorld{world: w.world}).adminLogin(t.Context(), w.name))
+	must.Do(t, (&rpcFixture{fixture: w.fixture}).adminLogin(t.Context(), w.name))
 	for _, s := range w.view().AdminSessions() {
 		w.session = s
 	}
@@ -151,7 +151,7 @@ func (w *editorWorld) reads(req *v1.GetResourcesRequest) *v1.GetResourcesRespons
 	return must.Get(asEditor(w, v1.ConfigService_GetResources_FullMethodName, w.api.GetResources, req))
 }
 
-func (w *editorWorld) outOfBounds(err error, says string) {
+func (w *editorWorld) wantOutOfBounds(err error, says string) {
 	w.t.Helper()
 	wantKind(w.t, "the editor's change", err, fault.Denied, says)
 	if code := fault.CodeOf(err); code != diag.ErrorZoneBounds {
@@ -167,18 +167,18 @@ func TestEditorWritesOnlyWithinBounds(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	tagged := shopRoute("web", allowAll+", tags: {a: b}")
-	w.outOfBounds(second(w.previews(tagged)), "tags")
+	w.wantOutOfBounds(errOf2(w.previews(tagged)), "tags")
 
 	for _, role := range []string{"", "viewers"} {
 		w.ownerApplies(settingsWith(role))
 		must.Get(w.applies(shopRoute("web", allowAll)))
-		w.outOfBounds(second(w.applies(tagged)), "tags")
-		w.outOfBounds(second(w.applies(shopZone)), "only Routes")
-		w.outOfBounds(second(w.deletes("wiki")), "Route/wiki")
+		w.wantOutOfBounds(errOf2(w.applies(tagged)), "tags")
+		w.wantOutOfBounds(errOf2(w.applies(shopZone)), "only Routes")
+		w.wantOutOfBounds(errOf2(w.deletes("wiki")), "Route/wiki")
 
 		adopt := apply(t, outsideRoute(allowAll))
 		adopt.Owners = map[string]string{"Route/wiki": "mine"}
-		w.outOfBounds(second(w.send(adopt)), "Route/wiki")
+		w.wantOutOfBounds(errOf2(w.send(adopt)), "Route/wiki")
 		must.Get(w.deletes("shop.web"))
 	}
 
@@ -187,7 +187,7 @@ func TestEditorWritesOnlyWithinBounds(t *testing.T) {
 	}
 
 	w.ownerApplies("{kind: Zone, name: shop}")
-	wantKind(t, "a viewer without zones", second(w.applies(tagged)), fault.Denied, "requires the role owner")
+	wantKind(t, "a viewer without zones", errOf2(w.applies(tagged)), fault.Denied, "requires the role owner")
 	if resp := must.Get(w.previews(tagged)); warnsWith(resp, diag.FindingZoneBounds) {
 		t.Errorf("a viewer who edits no zone gets the warnings %q, want no finding about zone bounds", resp.Warnings)
 	}
@@ -225,17 +225,17 @@ func TestEditorMetadataIsLimited(t *testing.T) {
 	for _, source := range []string{strings.Repeat("x", 1025), "a\nb"} {
 		req := apply(t, shopRoute("web", allowAll))
 		req.Resources[0].Source = source
-		wantKind(t, "source", second(w.send(req)), fault.Invalid, "source:")
+		wantKind(t, "source", errOf2(w.send(req)), fault.Invalid, "source:")
 	}
 
 	req := apply(t, shopRoute("web", allowAll))
 	req.Exports = map[string]string{"Route/shop.web": "1", "Route/other": "2"}
-	wantKind(t, "exports", second(w.send(req)), fault.Invalid, "exports:")
+	wantKind(t, "exports", errOf2(w.send(req)), fault.Invalid, "exports:")
 }
 
 // The session is checked on admission, in both decisions, and before the commit. The owner's change arrives
 // just after each of these checks in turn.
-func TestEditorLosesRightsInFlight(t *testing.T) {
+func TestEditorLosingRightsMidRequestIsRefused(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	web := shopRoute("web", allowAll)
@@ -274,7 +274,7 @@ func TestEditorCannotStartUsingLaterFeature(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	route := shopRoute("web", allowAll+", icon: S")
-	w.outOfBounds(second(w.applies(route)), "first use")
+	w.wantOutOfBounds(errOf2(w.applies(route)), "first use")
 
 	w.ownerApplies(outsideRoute(allowAll + ", icon: W"))
 	must.Get(w.applies(route))
@@ -289,7 +289,7 @@ func TestEditorCannotInterruptOutsideSessions(t *testing.T) {
 	// This session has no record of the groups that were looked up.
 	user := identity.Identity{Subject: "sso/many", GroupsAmong: set.GroupsDigest("sso")}
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) { return []identity.Identity{user}, nil }
-	w.outOfBounds(second(w.applies(route)), "route wiki")
+	w.wantOutOfBounds(errOf2(w.applies(route)), "route wiki")
 
 	user.GroupsAmong = set.GroupsAmong("sso", true, false, false)
 	if resp := must.Get(w.applies(route)); !warnsWith(resp, diag.FindingOtherRoutes) {
@@ -306,7 +306,7 @@ func TestEditorCannotBreakSelectorCoverage(t *testing.T) {
 	must.Get(w.Provision.Confirm(t.Context(), proxy.id()))
 
 	must.Get(w.applies(shopRoute("api", allowAll)))
-	w.outOfBounds(second(w.applies(shopRoute("web", allowAll))), "route selector")
+	w.wantOutOfBounds(errOf2(w.applies(shopRoute("web", allowAll))), "route selector")
 }
 
 func TestEditorCannotUseAuditReserve(t *testing.T) {
@@ -315,7 +315,7 @@ func TestEditorCannotUseAuditReserve(t *testing.T) {
 	must.Get(w.applies(shopRoute("web", allowAll)))
 
 	w.log.full.Store(true)
-	wantKind(t, "delete", second(w.deletes("shop.web")), fault.Exhausted, "audit record")
+	wantKind(t, "delete", errOf2(w.deletes("shop.web")), fault.Exhausted, "audit record")
 }
 
 func TestEditorSeesNoUsersKeysOrOutsideFindings(t *testing.T) {
@@ -368,7 +368,7 @@ func TestEditorSeesNoRequestHeaderValues(t *testing.T) {
 	}
 
 	export := &v1.ApplyRequest{Resources: w.reads(&v1.GetResourcesRequest{}).Resources}
-	wantKind(t, "an owner applies the export", second(w.Apply(t.Context(), "admin/ana", export)), fault.Invalid,
+	wantKind(t, "an owner applies the export", errOf2(w.Apply(t.Context(), "admin/ana", export)), fault.Invalid,
 		"placeholder")
 }
 
@@ -391,13 +391,13 @@ func TestEditorServiceHasItsOwnHistory(t *testing.T) {
 	}
 }
 
-func TestEditorCannotMakeLeaderConnect(t *testing.T) {
+func TestEditorCannotMakeLeaderContactProvider(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	provider := strings.Replace(ssoProvider, ":1", ":2", 1)
 	before := w.providerChecks
 
-	w.outOfBounds(second(w.previews(provider)), "only Routes")
+	w.wantOutOfBounds(errOf2(w.previews(provider)), "only Routes")
 	w.ownerApplies(settingsWith("viewers"))
 	must.Get(w.previews(provider))
 
@@ -415,17 +415,17 @@ func TestEditorQuotaCountsSkippedDeletions(t *testing.T) {
 	must.Get(w.Apply(t.Context(), "admin/ana", req))
 
 	claims := map[string]string{"Route/shop.old": "b", "Route/wiki": "b"}
-	w.outOfBounds(second(w.send(&v1.ApplyRequest{Delete: []string{"Route/wiki"}, Owners: claims})), "Route/wiki")
+	w.wantOutOfBounds(errOf2(w.send(&v1.ApplyRequest{Delete: []string{"Route/wiki"}, Owners: claims})), "Route/wiki")
 
 	req = apply(t, shopRoute("new", allowAll))
 	req.Delete, req.Owners = []string{"Route/shop.old"}, claims
-	w.outOfBounds(second(w.send(req)), "max_routes")
+	w.wantOutOfBounds(errOf2(w.send(req)), "max_routes")
 
 	claims["Route/shop.old"] = "a"
 	must.Get(w.send(req))
 }
 
-func TestEditorCannotPublishNode(t *testing.T) {
+func TestEditorCannotRouteToMeshNode(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	address := w.view().Keyring.TrustedNodes()[0].Addresses.Mesh
@@ -434,7 +434,7 @@ func TestEditorCannotPublishNode(t *testing.T) {
 	must.Get(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "wiki"})) // this route uses the node's address
 
 	route := strings.Replace(shopRoute("web", allowAll), "127.0.0.1:2", address, 1)
-	w.outOfBounds(second(w.previews(route)), "mesh node")
+	w.wantOutOfBounds(errOf2(w.previews(route)), "mesh node")
 }
 
 func TestEditorsWaitForEachOtherButOwnersDoNot(t *testing.T) {
@@ -476,11 +476,11 @@ func TestEditorCannotAddSharedCaching(t *testing.T) {
 
 	must.Get(w.applies(shopRoute("web", cached+", title: Shop")))
 	must.Get(w.applies(shopRoute("web", allowAll+", response_headers: {Cache-Control: max-age=60}")))
-	w.outOfBounds(second(w.previews(shopRoute("web", cached))), "editors.public")
+	w.wantOutOfBounds(errOf2(w.previews(shopRoute("web", cached))), "editors.public")
 
 	undo := apply(t, shopRoute("web", cached))
 	undo.Via = confighistory.ViaUndo
-	w.outOfBounds(second(w.send(undo)), "editors.public")
+	w.wantOutOfBounds(errOf2(w.send(undo)), "editors.public")
 
 	w.ownerApplies(shopRoute("web", cached))
 }

@@ -16,21 +16,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func revokeUser(w *world, name string) error {
+func revokeUser(w *fixture, name string) error {
 	_, _, err := w.Provision.Revoke(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/" + name})
 	return err
 }
 
 // everything returns the whole state, in key order.
-func (w *world) everything() []store.Entry {
+func (w *fixture) everything() []store.Entry {
 	w.t.Helper()
 	_, entries, err := w.Restores.Save(w.t.Context(), "admin/ana", nil)
 	must.Do(w.t, err)
 	return entries
 }
 
-func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
+func TestMigratedStateHasEveryAcknowledgedWrite(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 
@@ -80,7 +80,7 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 	must.Do(t, revokeUser(w, "after-all"))
 }
 
-func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
+func TestInterruptedStateCopyCanBeRepeated(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for i := range 150 { // more than fit in one commit
@@ -91,13 +91,13 @@ func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
 	must.Do(t, err)
 	entries := w.everything()
 
-	target := &watched{Store: newEngine(w, "n-new")}
+	target := &hookedStore{Store: newEngine(w, "n-new")}
 	lead, stop := context.WithTimeout(t.Context(), patience)
 	defer stop()
 	_ = target.RunAsLeader(lead, func(ctx context.Context, _ store.Term) error {
 		defer stop()
 		commits := 0
-		target.setSpoil(func(store.Txn) (bool, error) {
+		target.setCommitHook(func(store.Txn) (bool, error) {
 			if commits++; commits == 2 {
 				return false, errors.New("the power fails")
 			}
@@ -111,7 +111,7 @@ func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
 			t.Errorf("reading the mesh record from a partial copy: got error %v, want NotFound", err)
 		}
 
-		target.setSpoil(nil)
+		target.setCommitHook(nil)
 		if _, err := target.Commit(ctx,
 			store.Txn{Puts: []store.Entry{{Key: "revocation/subject/old", Value: []byte("x")}}}); err != nil {
 			t.Error(err)
@@ -132,7 +132,7 @@ func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
 	})
 }
 
-func (w *world) endWrites(resume bool) (epoch uint64, err error) {
+func (w *fixture) endWrites(resume bool) (epoch uint64, err error) {
 	resp, err := w.EndWrites(txn.WithCaller(w.t.Context(), "admin/ana"), &iapmeshv1.EndWritesRequest{Resume: resume})
 	return resp.GetEpoch(), err
 }

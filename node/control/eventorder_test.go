@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestRevocationReplacesKeysThatAreDatedLater(t *testing.T) {
+func TestRevocationReplacesKeysWithFutureTimestamps(t *testing.T) {
 	t.Parallel()
 	for _, ahead := range []time.Duration{0, 30 * time.Second, 3 * time.Hour} {
 		t.Run(ahead.String(), func(t *testing.T) {
@@ -44,9 +44,9 @@ func TestRevocationReplacesKeysThatAreDatedLater(t *testing.T) {
 // A provisioning key keeps the time of its first revocation, which in this test is before the node leaves.
 func TestStrongerCascadeEndsGraceOfLaterDeparture(t *testing.T) {
 	t.Parallel()
-	for name, wait := range map[string]func(*world, *joiner){
-		"before the rotation": func(*world, *joiner) {},
-		"after the rotation":  (*world).outlastDeparture,
+	for name, wait := range map[string]func(*fixture, *joiner){
+		"before the rotation": func(*fixture, *joiner) {},
+		"after the rotation":  (*fixture).outlastDeparture,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -16,7 +16,7 @@ import (
 
 // exportWorld is a mesh with the aggregators a and b in eu-west, and c in us-east.
 type exportWorld struct {
-	*world
+	*fixture
 	nodes map[string]*joiner
 }
 
@@ -52,7 +52,7 @@ func (w exportWorld) reports(name string, r *iapmeshv1.NodeReport) {
 }
 
 // wantExportWarnings checks the prefix of each status warning about exports.
-func (w exportWorld) warns(when string, want ...string) {
+func (w exportWorld) wantExportWarnings(when string, want ...string) {
 	w.t.Helper()
 	var got []string
 	for _, warning := range must.Get(w.Status(w.t.Context())).Warnings {
@@ -67,7 +67,7 @@ func (w exportWorld) warns(when string, want ...string) {
 	}
 }
 
-func (w exportWorld) finds(when string, findings []*iapmeshv1.Finding, want ...string) {
+func (w exportWorld) wantFindings(when string, findings []*iapmeshv1.Finding, want ...string) {
 	w.t.Helper()
 	var got []string
 	for _, f := range findings {
@@ -88,7 +88,7 @@ func TestStatusWarnsAboutMissingExport(t *testing.T) {
 	t.Parallel()
 	w := startExportWorld(t)
 	w.reports("a", withExports("siem"))
-	w.warns("the others have not reported yet")
+	w.wantExportWarnings("the others have not reported yet")
 
 	var many string
 	for i := range 32 {
@@ -115,13 +115,13 @@ func TestStatusWarnsAboutMissingExport(t *testing.T) {
 		w.reports("a", withExports(c.a))
 		w.reports("b", withExports(c.b))
 		w.reports("c", withExports(c.c))
-		w.warns(c.name, slices.DeleteFunc([]string{c.want}, func(s string) bool { return s == "" })...)
+		w.wantExportWarnings(c.name, slices.DeleteFunc([]string{c.want}, func(s string) bool { return s == "" })...)
 	}
 
 	w.pass(time.Minute, w.nodes["a"], w.nodes["b"], w.nodes["c"])
-	w.warns("the aggregator without exports is down")
+	w.wantExportWarnings("the aggregator without exports is down")
 	w.reports("a", withExports(""))
-	w.warns("the aggregators with exports are down", missing+"a lacks the audit export siem-eu")
+	w.wantExportWarnings("the aggregators with exports are down", missing+"a lacks the audit export siem-eu")
 }
 
 func TestStatusWarnsAboutStalledExport(t *testing.T) {
@@ -135,66 +135,66 @@ func TestStatusWarnsAboutStalledExport(t *testing.T) {
 	}
 
 	reports(&iapmeshv1.AuditExport{Name: "siem", Waiting: 100_000})
-	w.warns("a backlog that moves")
+	w.wantExportWarnings("a backlog that moves")
 
 	const stalled = "audit_export_stalled: the audit export siem on aggregator a has delivered nothing since " +
 		"2026-05-01T12:00:00Z, with 10 records waiting: "
 	reports(&iapmeshv1.AuditExport{Name: "siem", Waiting: 10, StalledSince: since})
-	w.warns("without an error", stalled+"the receiver is not responding")
+	w.wantExportWarnings("without an error", stalled+"the receiver is not responding")
 	reports(&iapmeshv1.AuditExport{Name: "siem", Waiting: 10, StalledSince: since,
 		Error: "connection refused" + strings.Repeat("!", 5000)})
-	w.warns("with an error", stalled+"connection refused")
+	w.wantExportWarnings("with an error", stalled+"connection refused")
 
 	w.pass(time.Minute, w.nodes["a"])
-	w.warns("the aggregator is down")
+	w.wantExportWarnings("the aggregator is down")
 }
 
 func TestRemovalWarnsAboutUnexportedRecords(t *testing.T) {
 	t.Parallel()
 	w := startExportWorld(t)
 	const unexported = "unexported_records: aggregator a "
-	w.finds("a mesh without exports", w.preview("a"))
+	w.wantFindings("a mesh without exports", w.preview("a"))
 
 	w.reports("b", withExports("siem"))
-	w.finds("no report", w.preview("a"), unexported+"has not reported its exports")
+	w.wantFindings("no report", w.preview("a"), unexported+"has not reported its exports")
 	w.reports("a", withExports("0.6"))
-	w.finds("an older release", w.preview("a"), unexported+"has not reported its exports")
+	w.wantFindings("an older release", w.preview("a"), unexported+"has not reported its exports")
 	w.reports("a", withExports(""))
-	w.finds("no export", w.preview("a"), unexported+"lacks the audit export siem")
+	w.wantFindings("no export", w.preview("a"), unexported+"lacks the audit export siem")
 
 	w.reports("a", withExports("siem"))
-	w.finds("an export that keeps up", w.preview("a"))
+	w.wantFindings("an export that keeps up", w.preview("a"))
 	w.pass(time.Minute, w.nodes["a"], w.nodes["b"])
-	w.finds("a crash", w.preview("a"), unexported+"last reported at")
+	w.wantFindings("a crash", w.preview("a"), unexported+"last reported at")
 
 	final := withExports("siem")
 	final.AuditLogEnd.Closed = true
 	w.Reports.HearFinal(w.nodes["a"].id(), final)
-	w.finds("a shutdown after the last delivery", w.preview("a"))
+	w.wantFindings("a shutdown after the last delivery", w.preview("a"))
 
 	behind := withExports("siem")
 	behind.AuditExports.Exports[0].Waiting = 10
 	w.reports("a", behind)
 	const waiting = unexported + "had 10 unexported records waiting for the audit export siem"
-	w.finds("running", w.preview("a"), waiting)
+	w.wantFindings("running", w.preview("a"), waiting)
 	w.pass(time.Minute, w.nodes["a"], w.nodes["b"])
-	w.finds("down", w.preview("a"), waiting)
+	w.wantFindings("down", w.preview("a"), waiting)
 
 	req := &iapmeshv1.RemoveNodeRequest{Node: w.nodes["a"].id(), AcceptLoss: true}
-	w.finds("the removal", must.Get(w.Provision.RemoveNode(t.Context(), req)).Findings, waiting)
-	w.finds("a second removal", must.Get(w.Provision.RemoveNode(t.Context(), req)).Findings)
+	w.wantFindings("the removal", must.Get(w.Provision.RemoveNode(t.Context(), req)).Findings, waiting)
+	w.wantFindings("a second removal", must.Get(w.Provision.RemoveNode(t.Context(), req)).Findings)
 }
 
-func TestRemovalWarnsWhenExportEnds(t *testing.T) {
+func TestRemovalWarnsWhenLastExporterLeaves(t *testing.T) {
 	t.Parallel()
 	w := startExportWorld(t)
 	w.reports("a", withExports("siem"))
 	w.reports("b", withExports(""))
 	w.reports("c", withExports("siem"))
-	w.finds("status goes on warning", w.preview("a"))
+	w.wantFindings("status goes on warning", w.preview("a"))
 
 	w.reports("c", withExports("0.6"))
 	req := &iapmeshv1.RemoveNodeRequest{Node: "a", AcceptLoss: true}
-	w.finds("the last aggregator with the export", must.Get(w.Provision.RemoveNode(t.Context(), req)).Findings,
+	w.wantFindings("the last aggregator with the export", must.Get(w.Provision.RemoveNode(t.Context(), req)).Findings,
 		"export_ends: without aggregator a, nothing sends the records on b to the audit export siem")
 }

@@ -31,23 +31,23 @@ func nextRelease() feature.Table {
 }
 
 // startNext starts a mesh whose only node has the features of nextRelease.
-func startNext(t *testing.T) *world {
+func startNext(t *testing.T) *fixture {
 	t.Helper()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.configure(func(c *control.Config) { c.Features = nextRelease() })
 	w.start().runs(w.firstNode, nextRelease().Names())
 	return w
 }
 
 // runs makes a node report the given features, and waits until its record has them.
-func (w *world) runs(j *joiner, features []string) {
+func (w *fixture) runs(j *joiner, features []string) {
 	w.t.Helper()
 	w.clock.advance(time.Second)
 	w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Features: features, Revision: state.RevisionProto(w.view().Revision)})
 	w.eventually("the node's record has the reported features", func() bool { return slices.Equal(w.node(j).Features, features) })
 }
 
-func (w *world) wantOutdated(what string, err error, features string, nodes ...string) {
+func (w *fixture) wantOutdated(what string, err error, features string, nodes ...string) {
 	w.t.Helper()
 	wantKind(w.t, what, err, fault.Denied,
 		"uses "+features+", which these nodes lack: "+strings.Join(nodes, ", ")+".")
@@ -55,7 +55,7 @@ func (w *world) wantOutdated(what string, err error, features string, nodes ...s
 
 // wantInUse checks the features in use. Those that the previous release lacks must be listed as downgrade
 // blockers.
-func (w *world) wantInUse(want ...string) {
+func (w *fixture) wantInUse(want ...string) {
 	w.t.Helper()
 	status, err := w.Status(w.t.Context())
 	must.Do(w.t, err)
@@ -68,7 +68,7 @@ func (w *world) wantInUse(want ...string) {
 	}
 }
 
-func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
+func TestFeatureRequiresSupportOnEveryTrustedNode(t *testing.T) {
 	t.Parallel()
 	w, ctx := startNext(t), t.Context()
 	old, dead := w.joined(w.boot, "old", "eu-west"), w.joined(w.boot, "dead", "us-east")
@@ -111,7 +111,7 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 	w.wantInUse("zones")
 }
 
-func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
+func TestOwnerCanEnableAuditStoreFeature(t *testing.T) {
 	t.Parallel()
 	w, ctx := startNext(t), txn.WithCaller(t.Context(), "admin/ana")
 	if role := control.RoleOf(iapmeshv1.FeatureService_EnableFeature_FullMethodName); role != keyring.Owner {
@@ -130,8 +130,8 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 	}
 
 	old := w.joined(w.boot, "old", "eu-west")
-	w.wantOutdated("beside a node of 0.2", second(enable(feature.AuditStore)), "feature audit-store", "old")
-	wantKind(t, "a feature of a resource", second(enable("zones")), fault.Invalid, "expected audit-store")
+	w.wantOutdated("beside a node of 0.2", errOf2(enable(feature.AuditStore)), "feature audit-store", "old")
+	wantKind(t, "a feature of a resource", errOf2(enable("zones")), fault.Invalid, "expected audit-store")
 	wantSuggested()
 	w.wantInUse()
 
@@ -157,7 +157,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 	w.wantInUse(feature.AuditStore)
 }
 
-func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
+func TestNodeLackingUsedFeatureIsRejectedOrQuarantined(t *testing.T) {
 	t.Parallel()
 	w, ctx := startNext(t), t.Context()
 	proxy := newJoiner(t, w.boot, "px", "eu-west")
@@ -176,7 +176,7 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 	w.clock.advance(time.Second)
 	process := w.process(proxy)
 	process.in <- &iapmeshv1.ReportRequest{Report: &iapmeshv1.NodeReport{Revision: state.RevisionProto(applied.Revision)}}
-	wantKind(t, "its report", process.heard(), fault.Denied, "feature zones")
+	wantKind(t, "its report", process.awaitResponse(), fault.Denied, "feature zones")
 	if report, _ := w.Reports.Get(proxy.id()); report.GetRevision() != nil {
 		t.Errorf("the downgraded node's acknowledgement of %v was accepted, want it ignored", report.GetRevision())
 	}
@@ -201,7 +201,7 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 	}
 }
 
-func TestWhatUsesAFeatureCanAlwaysBeRevoked(t *testing.T) {
+func TestKeyThatUsesFeatureCanAlwaysBeRevoked(t *testing.T) {
 	t.Parallel()
 	w := startNext(t)
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.RouteSelector = "shop" })
@@ -214,7 +214,7 @@ func TestWhatUsesAFeatureCanAlwaysBeRevoked(t *testing.T) {
 	must.Do(t, err)
 }
 
-func TestANodeThatChangesItsFeaturesCausesFewCommits(t *testing.T) {
+func TestFlappingFeatureReportsCauseFewCommits(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	liar := w.joined(w.boot, "liar", "eu-west")
@@ -231,7 +231,7 @@ func TestANodeThatChangesItsFeaturesCausesFewCommits(t *testing.T) {
 	}
 }
 
-func TestALeaderWithoutAFeatureInUseWritesNothing(t *testing.T) {
+func TestLeaderLackingUsedFeatureRefusesWritesAndStepsDown(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.write(state.PutFormat([]string{feature.Gate, "planets"}))
@@ -243,7 +243,7 @@ func TestALeaderWithoutAFeatureInUseWritesNothing(t *testing.T) {
 	w.eventually("the leader has stepped down", func() bool { term, _ := w.Leading(); return term == 0 })
 }
 
-func TestALeaderKeepsFieldsThatItDoesNotKnow(t *testing.T) {
+func TestLeaderPreservesUnknownFields(t *testing.T) {
 	t.Parallel()
 	w, field99 := start(t), []byte{0x98, 0x06, 1}
 	key := state.PutKey(w.key(w.boot.ID()))

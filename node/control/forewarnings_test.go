@@ -20,7 +20,7 @@ import (
 )
 
 // warningsOfKind returns the texts of a view's warnings of one kind.
-func (w *world) warningsOfKind(v *state.View, kind iapmeshv1.WarningKind) (texts string) {
+func (w *fixture) warningsOfKind(v *state.View, kind iapmeshv1.WarningKind) (texts string) {
 	for _, warning := range w.Warnings(w.t.Context(), v) {
 		if warning.Kind == kind {
 			texts += warning.Text + "\n"
@@ -29,7 +29,7 @@ func (w *world) warningsOfKind(v *state.View, kind iapmeshv1.WarningKind) (texts
 	return texts
 }
 
-func (w *world) awaitWarningOfKind(kind iapmeshv1.WarningKind, want string) {
+func (w *fixture) awaitWarningOfKind(kind iapmeshv1.WarningKind, want string) {
 	w.t.Helper()
 	w.eventually(kind.String()+" says: "+want, func() bool {
 		got := w.warningsOfKind(w.view(), kind)
@@ -37,7 +37,7 @@ func (w *world) awaitWarningOfKind(kind iapmeshv1.WarningKind, want string) {
 	})
 }
 
-func TestWarningsBeforeAKeyOrAProfileEnds(t *testing.T) {
+func TestStatusWarnsBeforeKeyOrOwnerProfileExpires(t *testing.T) {
 	t.Parallel()
 	const joinKey, owner = iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY, iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE
 	w := start(t)
@@ -69,7 +69,7 @@ func TestWarningsBeforeAKeyOrAProfileEnds(t *testing.T) {
 	}
 }
 
-func TestASilentNodeIsCountedDown(t *testing.T) {
+func TestSilentNodeWarningCountsDownToRemoval(t *testing.T) {
 	t.Parallel()
 	const silent, day = iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT, 24 * time.Hour
 	w := start(t)
@@ -81,13 +81,13 @@ func TestASilentNodeIsCountedDown(t *testing.T) {
 	w.clock.advance(2*day + day/2)
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting and will be considered gone in 3 days")
 
-	must.Do(t, second(w.Provision.Renew(t.Context(), away.id(), away.body.Csr)))
+	must.Do(t, errOf2(w.Provision.Renew(t.Context(), away.id(), away.body.Csr)))
 	w.eventually("the warning about plant-1 is gone", func() bool {
 		return !strings.Contains(w.warningsOfKind(w.view(), silent), "plant-1")
 	})
 }
 
-func TestWhichGapsInGossipAreWarnings(t *testing.T) {
+func TestOnlyUnexpectedGossipGapsCauseWarnings(t *testing.T) {
 	t.Parallel()
 	const gossip = iapmeshv1.WarningKind_WARNING_KIND_GOSSIP
 	type change func(a, b *keyring.Node, ofA, ofB *iapmeshv1.NodeReport)
@@ -151,7 +151,7 @@ func TestWhichGapsInGossipAreWarnings(t *testing.T) {
 	}
 }
 
-func TestReviewRepeatsTheWarningsOfApply(t *testing.T) {
+func TestReviewRepeatsApplyWarnings(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) {

@@ -25,17 +25,17 @@ import (
 
 // churn is a fixture for a mesh in which proxies keep joining and leaving.
 type churn struct {
-	*world
+	*fixture
 	secret keyring.ProvisioningSecret
 	count  int
 }
 
 func startChurn(t testing.TB) *churn {
 	t.Helper()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.configure(func(c *control.Config) { c.Features = feature.All() })
 	w.start().runs(w.firstNode, feature.All().Names())
-	c := &churn{world: w}
+	c := &churn{fixture: w}
 	c.newKey()
 	return c
 }
@@ -45,7 +45,7 @@ func (c *churn) newKey() { c.secret = c.issue(nil) }
 func (c *churn) enable(features ...string) {
 	c.t.Helper()
 	for _, name := range features {
-		must.Do(c.t, second(c.Provision.EnableFeature(txn.WithCaller(c.t.Context(), "admin/ana"),
+		must.Do(c.t, errOf2(c.Provision.EnableFeature(txn.WithCaller(c.t.Context(), "admin/ana"),
 			&iapmeshv1.EnableFeatureRequest{Name: name})))
 	}
 }
@@ -57,20 +57,20 @@ func (c *churn) enrol(region string) *joiner {
 	c.clock.advance(time.Millisecond) // give the joins distinct timestamps
 	j := newJoiner(c.t, c.secret, fmt.Sprintf("px-%06d", c.count), region)
 	j.body.Features = feature.All().Names()
-	must.Do(c.t, second(c.Provision.Join(c.t.Context(), j.attempt())))
+	must.Do(c.t, errOf2(c.Provision.Join(c.t.Context(), j.attempt())))
 	return j
 }
 
 func (c *churn) proxy(region string) *joiner {
 	c.t.Helper()
 	j := c.enrol(region)
-	must.Do(c.t, second(c.Provision.Confirm(c.t.Context(), j.id())))
+	must.Do(c.t, errOf2(c.Provision.Confirm(c.t.Context(), j.id())))
 	return j
 }
 
 func (c *churn) leave(j *joiner) *joiner {
 	c.t.Helper()
-	must.Do(c.t, second(c.Provision.Leave(c.t.Context(), j.id())))
+	must.Do(c.t, errOf2(c.Provision.Leave(c.t.Context(), j.id())))
 	return j
 }
 
@@ -109,14 +109,14 @@ func (c *churn) wantOnly(j *joiner, path func(string) string, want keyring.NodeS
 
 // proxyVisibleEntries returns all records that any proxy may receive, including the secrets of all
 // recipient groups.
-func (c *churn) ofProxies() []store.Entry {
+func (c *churn) proxyVisibleEntries() []store.Entry {
 	return slices.DeleteFunc(c.entries(), func(e store.Entry) bool {
 		return strings.HasPrefix(e.Key, state.PrefixFormer) || strings.HasPrefix(e.Key, state.PrefixAuditPending)
 	})
 }
 
 // apiResponses collects the API results that mention departed nodes.
-func (c *churn) answers(j *joiner) []proto.Message {
+func (c *churn) apiResponses(j *joiner) []proto.Message {
 	c.t.Helper()
 	ctx := c.t.Context()
 	nodes, err := c.Provision.ListNodes(ctx, &iapmeshv1.ListNodesRequest{})
@@ -148,7 +148,7 @@ func (c *churn) answers(j *joiner) []proto.Message {
 	return out
 }
 
-func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
+func TestFormerNodesAreHiddenFromProxiesButStayInAPI(t *testing.T) {
 	t.Parallel()
 	c := startChurn(t)
 	c.proxy("us")
@@ -159,7 +159,7 @@ func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
 	c.pass(2 * keyring.FormerAfter)
 	c.settled()
 	c.wantOnly(gone, state.NodePath, keyring.NodeLeft) // the record stays in place while the feature is off
-	before, regions := c.answers(gone), c.view().Keyring.Regions()
+	before, regions := c.apiResponses(gone), c.view().Keyring.Regions()
 
 	c.enable(feature.FormerNodes)
 	c.settled()
@@ -170,7 +170,7 @@ func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
 		t.Errorf("regions = %q, want them unchanged: %q", got, regions)
 	}
 
-	for _, e := range c.ofProxies() {
+	for _, e := range c.proxyVisibleEntries() {
 		for _, j := range []*joiner{gone, unconfirmed} {
 			if strings.Contains(e.Key+string(e.Value), j.id()) {
 				t.Errorf("proxies receive the record %s, which names the former node %s; want no mention of it",
@@ -179,17 +179,17 @@ func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
 		}
 	}
 
-	if diff := cmp.Diff(before, c.answers(gone), protocmp.Transform()); diff != "" {
+	if diff := cmp.Diff(before, c.apiResponses(gone), protocmp.Transform()); diff != "" {
 		t.Errorf("API results changed when the nodes became former nodes (-before +after):\n%s", diff)
 	}
 	if _, err := c.Provision.Join(t.Context(), gone.attempt()); err == nil {
 		t.Error("a former node joined again with its old keys, want an error")
 	}
-	must.Do(t, second(c.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: gone.body.Name})))
+	must.Do(t, errOf2(c.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: gone.body.Name})))
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 }
 
-func TestAFormerNodeThatMayStillServeStaysUnconfirmed(t *testing.T) {
+func TestFormerNodeThatMayStillServeStaysUnconfirmed(t *testing.T) {
 	t.Parallel()
 	c := startChurn(t)
 	c.enable(feature.FormerNodes)
@@ -214,7 +214,7 @@ func TestAFormerNodeThatMayStillServeStaysUnconfirmed(t *testing.T) {
 	}
 }
 
-func TestAFormerNodeIsRevoked(t *testing.T) {
+func TestFormerNodeCanBeRevoked(t *testing.T) {
 	t.Parallel()
 	c, ctx := startChurn(t), t.Context()
 	c.enable(feature.FormerNodes)
@@ -226,24 +226,24 @@ func TestAFormerNodeIsRevoked(t *testing.T) {
 	c.awaitFormer(gone...)
 
 	earlier := c.entries()
-	must.Do(t, third(c.Provision.Revoke(ctx, "admin/ana",
+	must.Do(t, errOf3(c.Provision.Revoke(ctx, "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: gone[0].body.Name})))
 	c.wantOnly(gone[0], state.NodePath, keyring.NodeRevoked)
 
 	lost := c.forget(earlier)
 	c.wantOnly(gone[0], state.FormerPath, keyring.NodeLeft)
-	must.Do(t, second(c.HandIn(ctx, c.firstNode.id(), handIn(lost))))
+	must.Do(t, errOf2(c.HandIn(ctx, c.firstNode.id(), handInRequest(lost))))
 	c.wantOnly(gone[0], state.NodePath, keyring.NodeRevoked)
 
 	var first []store.Entry
-	c.engine.setSpoil(func(txn store.Txn) (bool, error) {
+	c.engine.setCommitHook(func(txn store.Txn) (bool, error) {
 		revokes := slices.ContainsFunc(txn.Puts, func(e store.Entry) bool { return e.Key == state.KeyPath(c.secret.ID()) })
 		if revokes && first == nil {
 			first = txn.Puts
 		}
 		return false, nil
 	})
-	must.Do(t, fourth(c.Provision.RevokeKey(ctx, "admin/ana",
+	must.Do(t, errOf4(c.Provision.RevokeKey(ctx, "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: c.secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})))
 	for _, j := range append(gone, running) {
 		c.wantOnly(j, state.NodePath, keyring.NodeRevoked)
@@ -253,7 +253,7 @@ func TestAFormerNodeIsRevoked(t *testing.T) {
 	}
 }
 
-func TestARestoreKeepsFormerNodesOut(t *testing.T) {
+func TestRestoreDoesNotReviveFormerNodes(t *testing.T) {
 	t.Parallel()
 	c := startChurn(t)
 	c.enable(feature.FormerNodes)
@@ -263,7 +263,7 @@ func TestARestoreKeepsFormerNodesOut(t *testing.T) {
 	c.awaitFormer(c.leave(gone), c.leave(revoked))
 
 	in.Reported = []keyring.Denial{{Kind: keyring.DenyNode, Value: revoked.id(), Source: keyring.FromAuditLog}}
-	must.Do(t, third(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
+	must.Do(t, errOf3(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
 	c.confirm()
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 	c.wantOnly(revoked, state.NodePath, keyring.NodeRevoked)
@@ -272,8 +272,8 @@ func TestARestoreKeepsFormerNodesOut(t *testing.T) {
 	in = c.saved()
 	at, err := c.engine.Commit(t.Context(), store.Txn{Deletes: []string{state.FormerPath(gone.id())}})
 	must.Do(t, err)
-	must.Do(t, second(c.source.WaitRevision(t.Context(), at)))
-	must.Do(t, third(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
+	must.Do(t, errOf2(c.source.WaitRevision(t.Context(), at)))
+	must.Do(t, errOf3(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 }
 
@@ -315,7 +315,7 @@ func (a *autoscaling) sizes() (all int, byKind map[string]int) {
 	})
 
 	byKind = map[string]int{}
-	for _, e := range a.ofProxies() {
+	for _, e := range a.proxyVisibleEntries() {
 		kind, _, _ := strings.Cut(e.Key, "/")
 		byKind[kind] += len(e.Key) + len(e.Value)
 		all += len(e.Key) + len(e.Value)
@@ -323,7 +323,7 @@ func (a *autoscaling) sizes() (all int, byKind map[string]int) {
 	return all, byKind
 }
 
-func TestAProxysStateDoesNotGrowWithDepartures(t *testing.T) {
+func TestProxyStateDoesNotGrowWithDepartures(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -15,12 +15,12 @@ import (
 )
 
 // ring returns the gossip keys that the node can decrypt now, or nil if it cannot decrypt them.
-func (w *world) ring(j *joiner) [][]byte {
+func (w *fixture) ring(j *joiner) [][]byte {
 	w.t.Helper()
 	return w.ringIn(w.view(), j)
 }
 
-func (w *world) ringIn(v *state.View, j *joiner) [][]byte {
+func (w *fixture) ringIn(v *state.View, j *joiner) [][]byte {
 	w.t.Helper()
 	member := seal.Member{Node: j.id(), Key: j.sealing}
 	secret, err := member.Open(v.Keyring, keyring.GroupGossip, keyring.SecretGossipRing)
@@ -36,7 +36,7 @@ func (w *world) ringIn(v *state.View, j *joiner) [][]byte {
 // eventuallyPhase waits until the ring is in the given phase with the given number of keys, and returns the
 // keys. Nodes report in the meantime only if report is set. They never acknowledge the awaited phase
 // itself, so the ring stays in it.
-func (w *world) eventuallyPhase(j *joiner, phase keyring.RingPhase, keys int, report bool) (ring [][]byte) {
+func (w *fixture) eventuallyPhase(j *joiner, phase keyring.RingPhase, keys int, report bool) (ring [][]byte) {
 	w.t.Helper()
 	w.eventually("phase "+string(phase), func() bool {
 		v := w.view()
@@ -54,7 +54,7 @@ func (w *world) eventuallyPhase(j *joiner, phase keyring.RingPhase, keys int, re
 
 // A revoked node knows the gossip key. The other nodes must stop using that key, and must be able to
 // decrypt each other's gossip at every step.
-func TestTheGossipKeyIsReplacedStepByStepOnceANodeIsRevoked(t *testing.T) {
+func TestGossipKeyRotatesInPhasesAfterRevocation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.clock.advance(time.Minute) // after this, the leader can tell which nodes are silent
@@ -65,7 +65,7 @@ func TestTheGossipKeyIsReplacedStepByStepOnceANodeIsRevoked(t *testing.T) {
 	}
 
 	w.allNodesReport()
-	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	w.eventually("the revoked node can no longer open the gossip group", func() bool { return !w.opens(gone, keyring.GroupGossip) })
 	install := w.eventuallyPhase(stays, keyring.RingInstall, 2, false)
@@ -96,19 +96,19 @@ func TestTheGossipKeyIsReplacedStepByStepOnceANodeIsRevoked(t *testing.T) {
 
 // A node is revoked in the middle of a rotation, when some nodes already use the new key, which the revoked
 // node also knows. Both keys must be replaced without cutting any node off.
-func TestANodeIsRevokedWhileTheGossipKeyIsReplaced(t *testing.T) {
+func TestRevocationDuringGossipRotationReplacesBothKeys(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.clock.advance(time.Minute)
 	gone, stays := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "us-east")
 	w.allNodesReport()
 
-	must.Do(t, second(w.Secrets.RotateGossipKey(t.Context(), "admin/ana", false)))
+	must.Do(t, errOf2(w.Secrets.RotateGossipKey(t.Context(), "admin/ana", false)))
 	install := w.eventuallyPhase(stays, keyring.RingInstall, 2, false)
 	w.eventuallyPhase(stays, keyring.RingUse, 2, true)
 	known := w.ring(gone)
 
-	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	three := w.eventuallyPhase(stays, keyring.RingInstall, 3, false)
 	if !bytes.Equal(three[0], install[1]) || !bytes.Equal(three[1], install[0]) || w.ring(gone) != nil {
@@ -126,7 +126,7 @@ func TestANodeIsRevokedWhileTheGossipKeyIsReplaced(t *testing.T) {
 	}
 }
 
-func TestAStepOfTheGossipRingWaitsForWhoeverIsLive(t *testing.T) {
+func TestGossipRotationWaitsOnlyForLiveNodes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.clock.advance(time.Minute)
@@ -154,7 +154,7 @@ func TestAStepOfTheGossipRingWaitsForWhoeverIsLive(t *testing.T) {
 	})
 }
 
-func TestTheGossipKeyIsReplacedBySchedule(t *testing.T) {
+func TestGossipKeyRotatesOnSchedule(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	first := w.ring(w.firstNode)[0]

@@ -20,7 +20,7 @@ import (
 )
 
 // cipherOf returns the cipher that a proxy would use now, given the view v.
-func (w *world) cipherOf(j *joiner, v *state.View, window grace.Window) grace.Cipher {
+func (w *fixture) cipherOf(j *joiner, v *state.View, window grace.Window) grace.Cipher {
 	w.t.Helper()
 	group, name := keyring.GroupProxies, keyring.SecretHandoff
 	if n := w.node(j); n.Private {
@@ -33,58 +33,58 @@ func (w *world) cipherOf(j *joiner, v *state.View, window grace.Window) grace.Ci
 	return c
 }
 
-func (w *world) encrypt(j *joiner) []byte {
+func (w *fixture) encrypt(j *joiner) []byte {
 	return w.cipherOf(j, w.view(), grace.SignIn).Seal(nil, nil, []byte("text"), nil)
 }
 
-func (w *world) decrypts(j *joiner, window grace.Window, text []byte) bool {
-	return second(w.cipherOf(j, w.view(), window).Open(nil, nil, text, nil)) == nil
+func (w *fixture) decrypts(j *joiner, window grace.Window, text []byte) bool {
+	return errOf2(w.cipherOf(j, w.view(), window).Open(nil, nil, text, nil)) == nil
 }
 
-func (w *world) leaves(j *joiner) {
+func (w *fixture) leaves(j *joiner) {
 	w.t.Helper()
-	must.Do(w.t, second(w.Provision.Leave(w.t.Context(), j.id())))
+	must.Do(w.t, errOf2(w.Provision.Leave(w.t.Context(), j.id())))
 }
 
 // outlastDeparture advances the clock by the departure delay, and waits until the departed node is removed
 // from all recipient groups.
-func (w *world) outlastDeparture(j *joiner) {
+func (w *fixture) outlastDeparture(j *joiner) {
 	w.t.Helper()
 	w.pass(secrets.DepartureDelay)
 	w.awaitRemoval(j)
 }
 
-func (w *world) awaitRemoval(j *joiner) {
+func (w *fixture) awaitRemoval(j *joiner) {
 	w.t.Helper()
 	w.eventually("the node is removed from all recipient groups", func() bool { return len(w.view().Keyring.GroupsOf(j.id())) == 0 })
 }
 
 // rewrite sets a node's state and reason directly in the store, as another component of the leader would.
-func (w *world) rewrite(j *joiner, to keyring.NodeState, reason string) {
+func (w *fixture) rewrite(j *joiner, to keyring.NodeState, reason string) {
 	n := *w.node(j)
 	n.State, n.Reason, n.StateSince = to, reason, w.clock.now()
 	w.commit(store.Txn{Puts: []store.Entry{state.PutNode(&n)}})
 }
 
-func (w *world) quarantine(j *joiner) {
-	must.Do(w.t, second(w.Provision.QuarantineNode(txn.WithCaller(w.t.Context(), "admin/ana"),
+func (w *fixture) quarantine(j *joiner) {
+	must.Do(w.t, errOf2(w.Provision.QuarantineNode(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "in doubt"})))
 }
 
-func withCascade(c iapmeshv1.Cascade) func(*world, *joiner) {
-	return func(w *world, j *joiner) { w.revokeKey(j.secret.ID(), c) }
+func withCascade(c iapmeshv1.Cascade) func(*fixture, *joiner) {
+	return func(w *fixture, j *joiner) { w.revokeKey(j.secret.ID(), c) }
 }
 
-func afterLeaving(then func(*world, *joiner)) func(*world, *joiner) {
-	return func(w *world, j *joiner) {
+func afterLeaving(then func(*fixture, *joiner)) func(*fixture, *joiner) {
+	return func(w *fixture, j *joiner) {
 		w.leaves(j)
 		w.pass(time.Minute)
 		then(w, j)
 	}
 }
 
-func longAfterLeaving(then func(*world, *joiner)) func(*world, *joiner) {
-	return afterLeaving(func(w *world, j *joiner) {
+func longAfterLeaving(then func(*fixture, *joiner)) func(*fixture, *joiner) {
+	return afterLeaving(func(w *fixture, j *joiner) {
 		w.outlastDeparture(j)
 		w.pass(time.Minute)
 		then(w, j)
@@ -93,20 +93,20 @@ func longAfterLeaving(then func(*world, *joiner)) func(*world, *joiner) {
 
 // In each case, the grace period of an earlier departure is already running. It continues only if the
 // second departure also gets a grace period.
-func TestOnlyAnOrderlyDepartureGetsAGrace(t *testing.T) {
+func TestOnlyOrderlyDepartureGetsGracePeriod(t *testing.T) {
 	t.Parallel()
 	const quarantine, kill = iapmeshv1.Cascade_CASCADE_QUARANTINE, iapmeshv1.Cascade_CASCADE_KILL
-	left := func(reason string) func(*world, *joiner) {
-		return func(w *world, j *joiner) { w.rewrite(j, keyring.NodeLeft, reason) }
+	left := func(reason string) func(*fixture, *joiner) {
+		return func(w *fixture, j *joiner) { w.rewrite(j, keyring.NodeLeft, reason) }
 	}
 
 	for name, c := range map[string]struct {
-		ends  func(*world, *joiner)
+		ends  func(*fixture, *joiner)
 		grace bool
 	}{
-		"leave": {(*world).leaves, true},
-		"delete node": {func(w *world, j *joiner) {
-			must.Do(w.t, second(w.Provision.RemoveNode(w.t.Context(), &iapmeshv1.RemoveNodeRequest{Node: j.id()})))
+		"leave": {(*fixture).leaves, true},
+		"delete node": {func(w *fixture, j *joiner) {
+			must.Do(w.t, errOf2(w.Provision.RemoveNode(w.t.Context(), &iapmeshv1.RemoveNodeRequest{Node: j.id()})))
 		}, true},
 		"silent":                          {left(keyring.ReasonSilent), true},
 		"by the rule of its key":          {left(keyring.ReasonLeaveAfter), true},
@@ -114,16 +114,16 @@ func TestOnlyAnOrderlyDepartureGetsAGrace(t *testing.T) {
 		"replaced":                        {left("replaced by node n-1"), true},
 		"left, and its key keeps nodes":   {afterLeaving(withCascade(iapmeshv1.Cascade_CASCADE_KEEP)), true},
 		"left behind by a recovery":       {left(keyring.ReasonLeftBehind), false},
-		"quarantined":                     {(*world).quarantine, false},
-		"revoked":                         {(*world).revokeNode, false},
+		"quarantined":                     {(*fixture).quarantine, false},
+		"revoked":                         {(*fixture).revokeNode, false},
 		"quarantined with its key":        {withCascade(quarantine), false},
 		"revoked with its key":            {withCascade(kill), false},
-		"left, then revoked":              {afterLeaving((*world).revokeNode), false},
+		"left, then revoked":              {afterLeaving((*fixture).revokeNode), false},
 		"left, then its key quarantines":  {afterLeaving(withCascade(quarantine)), false},
-		"left long ago, then revoked":     {longAfterLeaving((*world).revokeNode), false},
+		"left long ago, then revoked":     {longAfterLeaving((*fixture).revokeNode), false},
 		"left long ago, key quarantines":  {longAfterLeaving(withCascade(quarantine)), false},
 		"left long ago, key revokes them": {longAfterLeaving(withCascade(kill)), false},
-		"its record is lost": {func(w *world, j *joiner) {
+		"its record is lost": {func(w *fixture, j *joiner) {
 			w.commit(store.Txn{Deletes: []string{state.NodePath(j.id())}})
 		}, false},
 	} {
@@ -163,11 +163,11 @@ func TestOnlyAnOrderlyDepartureGetsAGrace(t *testing.T) {
 	}
 }
 
-func (w *world) hasEarlierSecrets() bool {
+func (w *fixture) hasEarlierSecrets() bool {
 	return w.view().Keyring.Secrets[keyring.GroupProxies+"/"+grace.ListName(keyring.SecretHandoff)] != nil
 }
 
-func TestTheWindowsOfAGrace(t *testing.T) {
+func TestGracePeriodsForSignInsAndCookies(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -179,7 +179,7 @@ func TestTheWindowsOfAGrace(t *testing.T) {
 	w.awaitRemoval(j)
 
 	behindDecrypts := func() bool {
-		return second(w.cipherOf(stays, before, grace.SignIn).Open(nil, nil, w.encrypt(stays), nil)) == nil
+		return errOf2(w.cipherOf(stays, before, grace.SignIn).Open(nil, nil, w.encrypt(stays), nil)) == nil
 	}
 	if !behindDecrypts() {
 		t.Error("a proxy that lacks the last commit cannot finish a sign-in that another begins")
@@ -194,7 +194,7 @@ func TestTheWindowsOfAGrace(t *testing.T) {
 		t.Error("after the sign-in grace period, want the earlier secret rejected for sign-ins but still accepted for cookies")
 	}
 
-	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	must.Do(t, errOf2(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	if !w.decrypts(stays, grace.Cookie, text) {
 		t.Error("rotating the group key ended the cookie grace period, want it to continue")
 	}
@@ -210,7 +210,7 @@ func TestTheWindowsOfAGrace(t *testing.T) {
 }
 
 // A node of release 0.3 knows only the current secret.
-func TestBesideAnOlderNodeTheNewSecretEncryptsAtOnce(t *testing.T) {
+func TestNewSecretEncryptsImmediatelyIfOlderNodeExists(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "eu-west")
@@ -224,11 +224,11 @@ func TestBesideAnOlderNodeTheNewSecretEncryptsAtOnce(t *testing.T) {
 	}
 }
 
-func TestRevokingANodeThatLeftLongAgoReplacesKeysOnce(t *testing.T) {
+func TestRevokingLongDepartedNodeReplacesKeysOnce(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "eu-west")
-	longAfterLeaving(func(*world, *joiner) {})(w, j)
+	longAfterLeaving(func(*fixture, *joiner) {})(w, j)
 	version, handoff := w.view().Keyring.Groups[keyring.GroupProxies].Version, w.secret(w.firstNode, keyring.SecretHandoff)
 
 	w.revokeNode(j)
@@ -240,7 +240,7 @@ func TestRevokingANodeThatLeftLongAgoReplacesKeysOnce(t *testing.T) {
 	}
 }
 
-func TestASecretIsNotWrittenWithTheKeyOfANodeThatLeft(t *testing.T) {
+func TestNewSecretIsUnreadableByDepartedNode(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "eu-west")
@@ -277,7 +277,7 @@ func TestConstantDeparturesRotateHourlyAndRetireEachAssertionKey(t *testing.T) {
 	}
 }
 
-func TestAnAnnouncedAssertionKeySurvivesADepartureAndGetsASuccessor(t *testing.T) {
+func TestAnnouncedAssertionKeyActivatesAfterDepartureThenIsReplaced(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "us-east") // the only proxy of its region
@@ -290,13 +290,13 @@ func TestAnAnnouncedAssertionKeySurvivesADepartureAndGetsASuccessor(t *testing.T
 		return nil
 	}
 
-	must.Do(t, second2(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana", &iapmeshv1.RotateSigningKeysRequest{
+	must.Do(t, errorOf3(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana", &iapmeshv1.RotateSigningKeysRequest{
 		Region: "us-east", Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION})))
 	w.eventually("an assertion key is announced", func() bool { return announced() != nil })
 	known := announced().KID
 
 	w.leaves(j)
-	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
+	must.Do(t, errOf2(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
 	for _, wantKnown := range []bool{true, false} {
 		w.eventually("an assertion key is announced", func() bool { return announced() != nil })
 		next := announced().KID
@@ -311,11 +311,11 @@ func TestAnAnnouncedAssertionKeySurvivesADepartureAndGetsASuccessor(t *testing.T
 	}
 }
 
-func TestARevokedAssertionKeyIsDeletedAfterADay(t *testing.T) {
+func TestRevokedAssertionKeyIsDeletedAfterOneDay(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	kid := w.view().Keyring.ActiveAssertionKey("eu-west", "").KID
-	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, kid, false)))
+	must.Do(t, errOf2(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, kid, false)))
 
 	w.pass(keyring.ForgetSigningKeys)
 	w.eventually("the key's record and its private key are deleted", func() bool {
@@ -324,7 +324,7 @@ func TestARevokedAssertionKeyIsDeletedAfterADay(t *testing.T) {
 	})
 }
 
-func TestAPrivateRegionHasItsOwnGrace(t *testing.T) {
+func TestPrivateRegionHasSeparateGracePeriod(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -336,8 +336,8 @@ func TestAPrivateRegionHasItsOwnGrace(t *testing.T) {
 	for i := range 3 {
 		j := newJoiner(t, key, fmt.Sprint("plant-", i), "plant")
 		j.body.Features = feature.All().Names()
-		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
-		must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
+		must.Do(t, errOf2(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, errOf2(w.Provision.Confirm(t.Context(), j.id())))
 		private = append(private, j)
 	}
 

@@ -15,12 +15,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestOnlyTheRoleAggregatorIsAdded(t *testing.T) {
+func TestAddNodeRoleAllowsOnlyAggregator(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.issue(func(*iapmeshv1.IssueKeyRequest) {}), "px-1", "eu-west")
 	add := func(role iapmeshv1.Role) error {
-		return second(w.Provision.AddNodeRole(t.Context(), &iapmeshv1.AddNodeRoleRequest{Node: "px-1", Role: role}))
+		return errOf2(w.Provision.AddNodeRole(t.Context(), &iapmeshv1.AddNodeRoleRequest{Node: "px-1", Role: role}))
 	}
 
 	if role := control.RoleOf(iapmeshv1.NodeRoleService_AddNodeRole_FullMethodName); role != keyring.Owner {
@@ -46,29 +46,29 @@ func TestOnlyTheRoleAggregatorIsAdded(t *testing.T) {
 		t.Errorf("features in use = %v, want none so that a rollback to 0.2 stays possible", used)
 	}
 
-	must.Do(t, second(w.Provision.QuarantineNode(t.Context(),
+	must.Do(t, errOf2(w.Provision.QuarantineNode(t.Context(),
 		&iapmeshv1.QuarantineNodeRequest{Node: "px-1", Reason: "odd"})))
 	wantKind(t, "a quarantined node", add(iapmeshv1.Role_ROLE_AGGREGATOR), fault.Conflict, "quarantined")
 }
 
-func TestOnlyAControlNodeRecoversAnOwner(t *testing.T) {
+func TestOnlyControlNodeCanRecoverOwner(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.Grants, r.MaxUses = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY}, new(uint32)
 	})
 	proxy, stolen := w.joined(key, "px-1", "eu-west"), w.joined(key, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
-	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, stolen.id(), false)))
+	must.Do(t, errOf2(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, stolen.id(), false)))
 
 	csr, err := keyring.NewCSR(newKey(t))
 	must.Do(t, err)
 	req := &iapmeshv1.RecoverOwnerRequest{Name: "rescue", Csr: csr}
 	for name, j := range map[string]*joiner{"a proxy": proxy, "a revoked control node": stolen} {
-		wantKind(t, name, second(w.Provision.RecoverOwner(t.Context(), j.id(), req)), fault.Denied, "control node")
+		wantKind(t, name, errOf2(w.Provision.RecoverOwner(t.Context(), j.id(), req)), fault.Denied, "control node")
 	}
 
 	for range 2 { // the second call is a retry, as after a lost response
-		must.Do(t, second(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(), req)))
+		must.Do(t, errOf2(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(), req)))
 	}
 	if r := w.auditLog.with(audit.KindAdmin, "action", "admin.recover"); len(r) != 1 ||
 		r[0].Actor.Subject != "node/"+w.firstNode.id() {
@@ -80,7 +80,7 @@ func TestOnlyAControlNodeRecoversAnOwner(t *testing.T) {
 			return strings.Contains(a.Text, "owner rescue was created with the keys of control node")
 		})
 	}
-	must.Do(t, second(w.Provision.RevokeAdmin(t.Context(), &iapmeshv1.RevokeAdminRequest{Admin: "rescue", Reason: "x"})))
+	must.Do(t, errOf2(w.Provision.RevokeAdmin(t.Context(), &iapmeshv1.RevokeAdminRequest{Admin: "rescue", Reason: "x"})))
 	if !shown() {
 		t.Error("revoking the recovered owner removed the warning about it, want the warning kept")
 	}

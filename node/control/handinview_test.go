@@ -45,7 +45,7 @@ func TestHandInCommitsDenialsThatOnlyTheViewHas(t *testing.T) {
 		t.Fatal("the view lacks a retained block")
 	}
 
-	must.Get(w.HandIn(ctx, w.firstNode.id(), handIn(&control.Forgotten{Denials: denials})))
+	must.Get(w.HandIn(ctx, w.firstNode.id(), handInRequest(&control.Forgotten{Denials: denials})))
 	release()
 
 	for _, d := range denials {
@@ -55,7 +55,7 @@ func TestHandInCommitsDenialsThatOnlyTheViewHas(t *testing.T) {
 	}
 }
 
-func TestLostChangesSayWhatIsInForceNow(t *testing.T) {
+func TestLostCommitsReportWhetherDenialIsInForce(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	ctx := t.Context()
@@ -72,7 +72,7 @@ func TestLostChangesSayWhatIsInForceNow(t *testing.T) {
 		}
 	}
 
-	must.Get(w.HandIn(ctx, w.firstNode.id(), handIn(&control.Forgotten{
+	must.Get(w.HandIn(ctx, w.firstNode.id(), handInRequest(&control.Forgotten{
 		Until:   store.Revision{Epoch: 1, Index: 1},
 		Denials: []keyring.Denial{{Kind: keyring.DenySubject, Value: "dev/eve", Block: true, At: w.clock.now()}},
 	})))

@@ -24,12 +24,12 @@ func textsWithCode(findings finding.List, code string) (texts []string) {
 	return texts
 }
 
-func (w *writersWorld) provenance(ref string) *iapmeshv1.ResourceProvenance {
+func (w *writersFixture) provenance(ref string) *iapmeshv1.ResourceProvenance {
 	resp := must.Get(w.config.GetResources(w.t.Context(), &iapmeshv1.GetResourcesRequest{WithWriters: true}))
 	return resp.Writers.Provenance[ref]
 }
 
-func TestApplyAnnouncesHandovers(t *testing.T) {
+func TestApplyWarnsWhenResourceChangesManager(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)
 
@@ -89,7 +89,7 @@ func TestRenamedServiceGetsOneHandoverWarning(t *testing.T) {
 	}
 }
 
-func TestProvenance(t *testing.T) {
+func TestProvenanceListsWhoAppliedResource(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)
 	must.Get(w.Apply(t.Context(), "admin/root",
@@ -161,7 +161,7 @@ func TestFilesDoNotTakeRouteFromIngressController(t *testing.T) {
 	check("Uninstalled", "")
 }
 
-// TestApplyNamesTheChangesThatItReverts covers reverts by a person.
+// TestApplyWarnsAboutChangesThatItReverts covers reverts by a person.
 func TestScriptIsWarnedOfInheritedRevertButNotRefused(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)

@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
+func TestUnconfirmedRestoreRejectsActionsThatGrantAccess(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	held, suspended, used := w.issue(nil), w.issue(nil), w.issue(
@@ -140,7 +140,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	}
 }
 
-func newSecret(t *testing.T, w *world) keyring.ProvisioningSecret {
+func newSecret(t *testing.T, w *fixture) keyring.ProvisioningSecret {
 	t.Helper()
 	secret, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)

@@ -27,11 +27,11 @@ type process struct {
 	started time.Time
 }
 
-func (w *world) process(j *joiner) *process {
+func (w *fixture) process(j *joiner) *process {
 	p := &process{t: w.t, in: make(chan *iapmeshv1.ReportRequest, 1),
 		out: make(chan *iapmeshv1.ReportResponse, 1), ended: make(chan error, 1)}
 	p.ctx, p.kill = context.WithCancel(w.t.Context())
-	go func() { p.ended <- w.server(as(j), nil).Report(p) }()
+	go func() { p.ended <- w.server(callerIs(j), nil).Report(p) }()
 	return p
 }
 
@@ -51,12 +51,12 @@ func (p *process) Recv() (*iapmeshv1.ReportRequest, error) {
 	}
 }
 
-func (p *process) says() {
+func (p *process) sendReport() {
 	p.in <- &iapmeshv1.ReportRequest{Report: &iapmeshv1.NodeReport{StartedAt: timestamppb.New(p.started)}}
 }
 
 // awaitResponse waits for the response to the last report, or for the error that ends the stream.
-func (p *process) heard() error {
+func (p *process) awaitResponse() error {
 	p.t.Helper()
 	select {
 	case <-p.out:
@@ -66,53 +66,53 @@ func (p *process) heard() error {
 	}
 }
 
-func TestOneProcessSpeaksForANode(t *testing.T) {
+func TestOnlyOneProcessCanReportAsNode(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	node := w.joined(w.boot, "px", "eu-west")
 
 	first := w.process(node)
-	first.says()
-	must.Do(t, first.heard())
+	first.sendReport()
+	must.Do(t, first.awaitResponse())
 
 	second := w.process(node)
-	second.says()
+	second.sendReport()
 	refused := make(chan error, 1)
-	go func() { refused <- second.heard() }()
+	go func() { refused <- second.awaitResponse() }()
 	var err error
-	for said := 0; err == nil; said++ { // the first process is alive, and reports again after each response
+	for reports := 0; err == nil; reports++ { // the first process is alive, and reports again after each response
 		select {
 		case err = <-refused:
-			if said < 2 {
+			if reports < 2 {
 				t.Errorf("the second process was refused after %d reports of the first, want at least 2 because earlier ones may have been in flight",
-					said)
+					reports)
 			}
 		default:
-			first.says()
-			must.Do(t, first.heard())
+			first.sendReport()
+			must.Do(t, first.awaitResponse())
 		}
 	}
 	wantKind(t, "a second process", err, fault.Conflict,
 		"another process is running as this node, at 192.0.2.7 since ")
 
 	first.kill() // after a normal restart, the next process need not wait
-	must.Do(t, first.heard())
+	must.Do(t, first.awaitResponse())
 	next := w.process(node)
-	next.says()
-	must.Do(t, next.heard())
+	next.sendReport()
+	must.Do(t, next.awaitResponse())
 
 	// After a power cut, the old stream stays open but silent, so the next process has to wait briefly.
 	after := w.process(node)
-	after.says()
-	must.Do(t, after.heard())
-	next.says()
-	wantKind(t, "the first, which was only slow", next.heard(), fault.Conflict,
+	after.sendReport()
+	must.Do(t, after.awaitResponse())
+	next.sendReport()
+	wantKind(t, "the first, which was only slow", next.awaitResponse(), fault.Conflict,
 		"another process is running as this node")
 }
 
 // When two processes of one node connect to a new leader at the same time, the process that started first
 // wins, as it did before the election.
-func TestANewLeaderHearsTheProcessThatWasStartedFirst(t *testing.T) {
+func TestNewLeaderPrefersProcessThatStartedFirst(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	node := w.joined(w.boot, "px", "eu-west")
@@ -120,25 +120,25 @@ func TestANewLeaderHearsTheProcessThatWasStartedFirst(t *testing.T) {
 	copied, original, later := w.process(node), w.process(node), w.process(node)
 	copied.started, original.started, later.started = started.Add(time.Hour), started, started.Add(-time.Hour)
 
-	copied.says()
-	must.Do(t, copied.heard())
-	original.says()
-	must.Do(t, original.heard())
-	copied.says()
-	wantKind(t, "the copy", copied.heard(), fault.Conflict, "another process is running as this node")
+	copied.sendReport()
+	must.Do(t, copied.awaitResponse())
+	original.sendReport()
+	must.Do(t, original.awaitResponse())
+	copied.sendReport()
+	wantKind(t, "the copy", copied.awaitResponse(), fault.Conflict, "another process is running as this node")
 
 	w.clock.advance(time.Minute) // from now on the original keeps its place, whatever start time another process claims
-	later.says()
+	later.sendReport()
 	refused := make(chan error, 1)
-	go func() { refused <- later.heard() }()
+	go func() { refused <- later.awaitResponse() }()
 	for {
 		select {
 		case err := <-refused:
 			wantKind(t, "one that claims to be older", err, fault.Conflict, "another process is running as this node")
 			return
 		default:
-			original.says()
-			must.Do(t, original.heard())
+			original.sendReport()
+			must.Do(t, original.awaitResponse())
 		}
 	}
 }

@@ -18,11 +18,11 @@ import (
 
 // An attacker can add thousands of nodes with a leaked key. That must not prevent the key from being
 // revoked.
-func TestNoMeshIsTooLargeToRevokeIn(t *testing.T) {
+func TestRevocationWorksInHugeMesh(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	w := newWorld(t)
+	w := newFixture(t)
 	// The leader cannot keep the recipient groups of so large a mesh up to date, so a long tick stops it from
 	// trying constantly.
 	w.configure(func(c *control.Config) { c.Tick = time.Hour })
@@ -46,7 +46,7 @@ func TestNoMeshIsTooLargeToRevokeIn(t *testing.T) {
 
 	w.start()
 	secret := w.issue(nil)
-	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: secret.ID()})))
+	must.Do(t, errOf4(w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: secret.ID()})))
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "dev/eve", Block: true})
 	must.Do(t, err)

@@ -18,7 +18,7 @@ func TestDeletingSettingsWarnsCallerOfLockout(t *testing.T) {
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) {
 		return []identity.Identity{{Subject: "sso/1", Groups: []string{"sso/platform"}}}, nil
 	}
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, `
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, `
 {kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com,
   console: {hosts: [console.example.com], owners: [sso/platform]}}
 ---

@@ -33,7 +33,7 @@ func TestDeletingResourceInUseListsReferrersOnce(t *testing.T) {
 		docs = append(docs, route(fmt.Sprintf("r%02d", i), "identity_providers: [sso], "+allowAll))
 	}
 
-	w := newWorld(t).start()
+	w := newFixture(t).start()
 	w.runs(w.firstNode, feature.All().Names())
 	must.Get(w.Apply(t.Context(), "admin/ana", apply(t, strings.Join(docs, "\n---\n"))))
 

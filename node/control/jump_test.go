@@ -24,12 +24,12 @@ import (
 const oneDay = 24 * time.Hour
 
 // allUpgradedNodesReport is allNodesReport for nodes with all features.
-func (w *world) allUpgradedNodesReport() {
-	(&sshWorld{regionWorld: &regionWorld{world: w}}).allNodesReport()
+func (w *fixture) allUpgradedNodesReport() {
+	(&sshFixture{regionFixture: &regionFixture{fixture: w}}).allNodesReport()
 }
 
 // jumpClock moves only the wall clock by d, and waits for the leader to run its periodic tasks.
-func (w *world) jump(d time.Duration) {
+func (w *fixture) jumpClock(d time.Duration) {
 	w.t.Helper()
 	w.clock.jump(d)
 	w.allUpgradedNodesReport()
@@ -38,7 +38,7 @@ func (w *world) jump(d time.Duration) {
 
 // settledState waits until the leader has no more work to do, and returns the revision of every key in the
 // store.
-func (w *world) stored() (all map[string]string) {
+func (w *fixture) settledState() (all map[string]string) {
 	w.t.Helper()
 	w.eventually("the stored state has stopped changing", func() bool {
 		before := all
@@ -57,7 +57,7 @@ func (w *world) stored() (all map[string]string) {
 
 // writeTimestampedRecords writes one record of each kind that contains a timestamp. It returns the ID of a
 // provisioning key that expires in an hour.
-func (w *requestWorld) fillWithDates(name string) (key string) {
+func (w *requestFixture) writeTimestampedRecords(name string) (key string) {
 	w.t.Helper()
 	ctx := w.t.Context()
 	key = w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Ttl = durationpb.New(time.Hour) }).ID()
@@ -65,7 +65,7 @@ func (w *requestWorld) fillWithDates(name string) (key string) {
 	w.boot = w.issue(nil)
 	w.proxyIn("eu-west", name)
 
-	must.Do(w.t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, name, false)))
+	must.Do(w.t, errOf2(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, name, false)))
 	w.write(state.PutLifted(&keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/" + name}, "admin/ana",
 		w.WriteTime()))
 
@@ -74,34 +74,34 @@ func (w *requestWorld) fillWithDates(name string) (key string) {
 	w.write(state.PutAdmin(&admin))
 	must.Do(w.t, w.answer("bob", w.asks("root", time.Hour), iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED))
 
-	must.Do(w.t, third(w.Secrets.RotateAuthority(ctx, "admin/ana", false)))
-	must.Do(w.t, second(w.Secrets.RotateGossipKey(ctx, "admin/ana", false)))
-	must.Do(w.t, second(w.Secrets.RotateRecipientGroup(ctx, "admin/ana", keyring.GroupProxies)))
+	must.Do(w.t, errOf3(w.Secrets.RotateAuthority(ctx, "admin/ana", false)))
+	must.Do(w.t, errOf2(w.Secrets.RotateGossipKey(ctx, "admin/ana", false)))
+	must.Do(w.t, errOf2(w.Secrets.RotateRecipientGroup(ctx, "admin/ana", keyring.GroupProxies)))
 	return key
 }
 
 // The test compares the whole stored state, so it also covers leader tasks that are added later.
-func TestAJumpOfTheClockChangesNoRecord(t *testing.T) {
+func TestUnconfirmedClockJumpChangesNoRecord(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	w.run(w.service.Run)
-	w.jump(0)
-	key := w.fillWithDates("early")
-	before, ca := w.stored(), w.view().Keyring.ActiveAuthority().Serial
+	w.jumpClock(0)
+	key := w.writeTimestampedRecords("early")
+	before, ca := w.settledState(), w.view().Keyring.ActiveAuthority().Serial
 
 	for _, jump := range []time.Duration{oneDay, 45 * oneDay, 400 * oneDay, -400 * oneDay} {
 		for _, d := range []time.Duration{jump, -jump} {
-			w.jump(d)
-			if diff := cmp.Diff(before, w.stored()); diff != "" {
+			w.jumpClock(d)
+			if diff := cmp.Diff(before, w.settledState()); diff != "" {
 				t.Fatalf("the stored state changed after a clock jump of %s (-before +after):\n%s", d, diff)
 			}
 		}
 	}
 
-	w.jump(500 * oneDay)
+	w.jumpClock(500 * oneDay)
 	late := newJoiner(t, w.boot, "late", "eu-west", iapmeshv1.Role_ROLE_PROXY)
 	late.body.Features = feature.All().Names()
-	wantKind(t, "a key that has expired by the new time", second(w.Provision.Join(t.Context(), late.attempt())),
+	wantKind(t, "a key that has expired by the new time", errOf2(w.Provision.Join(t.Context(), late.attempt())),
 		fault.Denied, "expired")
 
 	w.clock.advance(nodeclock.Hold)
@@ -135,19 +135,19 @@ func latestTimes(v reflect.Value, name string, found map[string]time.Time) {
 	}
 }
 
-func TestDatesOfTheFutureAreCorrected(t *testing.T) {
+func TestFutureTimestampsAreCorrectedAfterClockReset(t *testing.T) {
 	t.Parallel()
 	const ahead = 1000 * oneDay
 	w := startRequests(t)
-	w.jump(0)
+	w.jumpClock(0)
 
-	w.jump(ahead)
-	key := w.fillWithDates("wrong")
-	w.stored()
+	w.jumpClock(ahead)
+	key := w.writeTimestampedRecords("wrong")
+	w.settledState()
 	chain := w.certificate(w.firstNode)
 
-	w.jump(-ahead)
-	w.stored()
+	w.jumpClock(-ahead)
+	w.settledState()
 	now := w.clock.now()
 
 	found := map[string]time.Time{}
@@ -162,7 +162,7 @@ func TestDatesOfTheFutureAreCorrected(t *testing.T) {
 	if left := w.key(key).ExpiresAt.Sub(now); left != time.Hour {
 		t.Errorf("remaining lifetime of the key = %s, want 1h", left)
 	}
-	w.wantFor("approved while the clock was ahead", time.Hour)
+	w.wantMemberFor("approved while the clock was ahead", time.Hour)
 	for _, c := range chain {
 		if now.Before(c.NotBefore) {
 			t.Errorf("the certificate of %s is not valid before %s, want it to be valid now", c.Subject, c.NotBefore)
@@ -170,14 +170,14 @@ func TestDatesOfTheFutureAreCorrected(t *testing.T) {
 	}
 }
 
-func TestARevocationByAClockThatIsBehindLasts(t *testing.T) {
+func TestRevocationWrittenWithSlowClockKeepsFullLifetime(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	w.jump(0)
+	w.jumpClock(0)
 
-	w.jump(-45 * oneDay)
-	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, "stolen", false)))
-	w.jump(45 * oneDay)
+	w.jumpClock(-45 * oneDay)
+	must.Do(t, errOf2(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, "stolen", false)))
+	w.jumpClock(45 * oneDay)
 
 	if r := w.view().Keyring.Revocations[keyring.RevokeSession]["stolen"]; r == nil ||
 		r.ExpiresAt.Sub(w.clock.now()) < keyring.MaxSession {
@@ -185,14 +185,14 @@ func TestARevocationByAClockThatIsBehindLasts(t *testing.T) {
 	}
 }
 
-func TestAJumpIsNotConfirmedAgainstTheOtherNodes(t *testing.T) {
+func TestClockJumpIsNotConfirmedWhileProxyDisagrees(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	proxy := w.joined(w.boot, "proxy", "eu-west", iapmeshv1.Role_ROLE_PROXY)
-	w.jump(0)
-	w.jump(oneDay)
+	w.jumpClock(0)
+	w.jumpClock(oneDay)
 
-	runWith := func(off time.Duration) time.Duration {
+	jumpAfterProxyOffset := func(off time.Duration) time.Duration {
 		for range 2 {
 			w.Reports.Set(proxy.id(), &iapmeshv1.NodeReport{Clock: timestamppb.New(w.clock.now().Add(off))})
 			w.settled()
@@ -201,21 +201,21 @@ func TestAJumpIsNotConfirmedAgainstTheOtherNodes(t *testing.T) {
 		return w.Clock.Read().Jump()
 	}
 
-	if runWith(-oneDay) != oneDay {
+	if jumpAfterProxyOffset(-oneDay) != oneDay {
 		t.Error("the leader confirmed its clock jump although a proxy still reports the old time")
 	}
-	if runWith(oneDay) != 0 { // a proxy whose clock is even further ahead does not dispute that the time has passed
+	if jumpAfterProxyOffset(oneDay) != 0 { // a proxy whose clock is even further ahead does not dispute that the time has passed
 		t.Error("the clock jump is still unconfirmed, want it confirmed when the proxy's clock is ahead")
 	}
 }
 
-func TestAClockThatStaysBehindIsBelievedInTheEnd(t *testing.T) {
+func TestBackwardClockJumpIsAcceptedAfterHoldPeriod(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	w.jump(0)
+	w.jumpClock(0)
 	before := w.WriteTime()
 
-	w.jump(-oneDay)
+	w.jumpClock(-oneDay)
 	if at := w.WriteTime(); at.Before(before) {
 		t.Errorf("write time after a backward jump = %s, want it not before the earlier write time %s", at, before)
 	}

@@ -19,26 +19,26 @@ import (
 )
 
 // successor rotates a key with the given grace period, and returns the secret of the new key.
-func (w *world) successor(key string, grace time.Duration) keyring.ProvisioningSecret {
+func (w *fixture) successor(key string, grace time.Duration) keyring.ProvisioningSecret {
 	w.t.Helper()
 	next, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(w.t, err)
-	must.Do(w.t, fourth(w.Provision.RotateKey(w.t.Context(), "admin/ana",
+	must.Do(w.t, errOf4(w.Provision.RotateKey(w.t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: key, SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(grace)})))
 	return next
 }
 
 // longerChain rotates the scheduled key "edge", and returns a retiring, an active and a pending key.
-func (w *world) longerChain() (retiring, active, pending keyring.ProvisioningSecret) {
+func (w *fixture) longerChain() (retiring, active, pending keyring.ProvisioningSecret) {
 	w.t.Helper()
 	retiring, active = w.successor("edge", 0), w.successor("edge", time.Hour)
-	w.ask("edge")
+	w.requestRotation("edge")
 	pending, err := w.propose(w.firstNode, active.ID())
 	must.Do(w.t, err)
 	return retiring, active, pending
 }
 
-func (w *world) wantKeys(want keyring.KeyState, keys ...keyring.ProvisioningSecret) {
+func (w *fixture) wantKeys(want keyring.KeyState, keys ...keyring.ProvisioningSecret) {
 	w.t.Helper()
 	for i, k := range keys {
 		if got := w.key(k.ID()).State; got != want {
@@ -47,7 +47,7 @@ func (w *world) wantKeys(want keyring.KeyState, keys ...keyring.ProvisioningSecr
 	}
 }
 
-func (w *world) wantNodes(want keyring.NodeState, nodes ...*joiner) {
+func (w *fixture) wantNodes(want keyring.NodeState, nodes ...*joiner) {
 	w.t.Helper()
 	for _, j := range nodes {
 		if n := w.node(j); n.State != want {
@@ -138,25 +138,25 @@ func TestSuspendByNameAndUndo(t *testing.T) {
 	retired := w.scheduled("edge")
 	retiring, active, pending := w.longerChain()
 
-	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", active.ID(), "")))
+	must.Do(t, errOf3(w.Provision.SuspendKey(t.Context(), "admin/ana", active.ID(), "")))
 	w.wantKeys(keyring.KeyRetiring, retiring)
-	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	must.Do(t, errOf3(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
 	w.wantKeys(keyring.KeySuspended, retiring, active, pending)
 	_, err := w.Provision.Join(t.Context(), newJoiner(t, retiring, "thief", "eu-west").attempt())
 	wantKind(t, "join with the predecessor", err, fault.Denied, "suspended")
-	must.Do(t, second(w.view().Keyring.FindKey("edge")))
+	must.Do(t, errOf2(w.view().Keyring.FindKey("edge")))
 
-	must.Do(t, third(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
+	must.Do(t, errOf3(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
 	w.wantKeys(keyring.KeyRetired, retired)
 	w.wantKeys(keyring.KeyRetiring, retiring)
 	w.wantKeys(keyring.KeyActive, active)
 	w.wantKeys(keyring.KeyPending, pending)
 
 	// The grace period keeps running during a suspension, and resuming does not undo a revocation.
-	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	must.Do(t, errOf3(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
 	w.revokeKey(pending.ID(), iapmeshv1.Cascade_CASCADE_KEEP)
 	w.pass(2 * time.Hour)
-	must.Do(t, third(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
+	must.Do(t, errOf3(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
 	w.wantKeys(keyring.KeyRetired, retiring)
 	w.wantKeys(keyring.KeyRevoked, pending)
 }
@@ -173,7 +173,7 @@ func TestRevokeByNameWithChainLongerThanCommit(t *testing.T) {
 		keys = append(keys, w.successor("edge", time.Hour))
 	}
 
-	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	must.Do(t, errOf3(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
 	w.wantKeys(keyring.KeySuspended, keys...)
 	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KILL)
 	w.wantKeys(keyring.KeyRevoked, keys...)
@@ -193,7 +193,7 @@ func TestRevokeByNameRacesWithRotation(t *testing.T) {
 	w := start(t)
 	for range 8 {
 		current := w.scheduled("edge")
-		w.ask("edge")
+		w.requestRotation("edge")
 		var rotator sync.WaitGroup
 		rotator.Go(func() {
 			if next, err := w.propose(w.firstNode, current.ID()); err == nil {
@@ -212,9 +212,9 @@ func TestRevokeByNameRacesWithRotation(t *testing.T) {
 	}
 }
 
-func TestErrorForKeyWithoutName(t *testing.T) {
+func TestIssueKeyRequiresName(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t).start()
+	w := newFixture(t).start()
 	secret := must.Get(keyring.GenerateKey(w.pin, nil))
 
 	_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{PublicKey: secret.PublicKey()})

@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAKeyIsIssuedOnceAndRotated(t *testing.T) {
+func TestIssueAndRotateProvisioningKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" })
@@ -67,21 +67,21 @@ func TestAKeyIsIssuedOnceAndRotated(t *testing.T) {
 
 // A name is reserved while a key with that name admits nodes or may admit them later, so no second key can
 // be issued with it. A successor inherits the name of its predecessor.
-func TestANameMeansOneKey(t *testing.T) {
+func TestKeyNameIsUniqueAmongUsableKeys(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	named := func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" }
-	again := func() error {
-		return second2(w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)),
+	issueDuplicate := func() error {
+		return errorOf3(w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)),
 			Name: "fleet", Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}))
 	}
 
 	first := w.issue(named)
-	wantKind(t, "beside an active one", again(), fault.Conflict,
+	wantKind(t, "beside an active one", issueDuplicate(), fault.Conflict,
 		"key "+first.ID()+` already has the name "fleet" and is active: rotate or revoke that key`)
 
 	must.Do(t, errOf(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
-	wantKind(t, "beside a suspended one", again(), fault.Conflict,
+	wantKind(t, "beside a suspended one", issueDuplicate(), fault.Conflict,
 		first.ID()+` already has the name "fleet" and is suspended`)
 	must.Do(t, errOf(w.Provision.ResumeKey(t.Context(), "admin/ana", "fleet")))
 
@@ -93,17 +93,17 @@ func TestANameMeansOneKey(t *testing.T) {
 	if after.Name != "fleet" {
 		t.Errorf("name of the successor = %s, want fleet", after.Name)
 	}
-	wantKind(t, "beside a rotated one", again(), fault.Conflict,
+	wantKind(t, "beside a rotated one", issueDuplicate(), fault.Conflict,
 		next.ID()+` already has the name "fleet" and is active`)
 
-	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
+	must.Do(t, errOf4(w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: next.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KEEP})))
-	must.Do(t, again()) // this key expires in 24 hours, which frees the name again
+	must.Do(t, issueDuplicate()) // this key expires in 24 hours, which frees the name again
 	w.clock.advance(keyring.DefaultKeyTTL + 2*keyring.Skew)
-	must.Do(t, again())
+	must.Do(t, issueDuplicate())
 }
 
-func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
+func TestRevokeKeyAppliesCascadeToNodes(t *testing.T) {
 	t.Parallel()
 	for cascade, want := range map[iapmeshv1.Cascade]keyring.NodeState{
 		iapmeshv1.Cascade_CASCADE_UNSPECIFIED: keyring.NodeActive,
@@ -116,7 +116,7 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 			w := start(t)
 			secret := w.issue(nil)
 			bystander, j := w.joined(w.boot, "bystander", "eu-west"), w.joined(secret, "web-1", "eu-west")
-			must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte("s3cret"))))
+			must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte("s3cret"))))
 			assertion := w.view().Keyring.ActiveAssertionKey("eu-west", "")
 			before, held := w.view().Revision, *w.view().Keyring.Groups[keyring.GroupProxies]
 
@@ -191,17 +191,17 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 	}
 }
 
-func second[A any](_ A, err error) error { return err }
+func errOf2[A any](_ A, err error) error { return err }
 
 // A cascade larger than one commit reaches every node.
-func TestALargeCascade(t *testing.T) {
+func TestRevokeKeyCascadeSpansSeveralCommits(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(nil)
 	const nodes = 45
 	for i := range nodes {
 		j := newJoiner(t, secret, fmt.Sprintf("web-%d", i), "eu-west")
-		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, errOf2(w.Provision.Join(t.Context(), j.attempt())))
 	}
 
 	if rotating, _, err := w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
@@ -228,7 +228,7 @@ func TestALargeCascade(t *testing.T) {
 	}
 }
 
-func TestQuorumIsNeverRevoked(t *testing.T) {
+func TestRevocationOfLeaderOrQuorumIsDenied(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 
@@ -266,7 +266,7 @@ func TestQuorumIsNeverRevoked(t *testing.T) {
 
 // A new control node belongs to the recipient groups that it needs from its first view on, and is added to
 // all other groups soon after.
-func TestControlNodesBecomeMembersOfAll(t *testing.T) {
+func TestControlNodeJoinsAllRecipientGroups(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	proxy := w.joined(w.boot, "web-1", "us-east")
@@ -281,7 +281,7 @@ func TestControlNodesBecomeMembersOfAll(t *testing.T) {
 	}
 
 	// When the last proxy of a recipient group leaves, only the control nodes remain as members.
-	must.Do(t, second(w.Provision.Leave(t.Context(), proxy.id())))
+	must.Do(t, errOf2(w.Provision.Leave(t.Context(), proxy.id())))
 	w.outlastDeparture(proxy)
 	slot := keyring.AssertionGroup("us-east", "")
 	w.eventually("only the control nodes can decrypt the region's assertion group",
@@ -293,23 +293,23 @@ func TestControlNodesBecomeMembersOfAll(t *testing.T) {
 	}
 }
 
-func TestSecrets(t *testing.T) {
+func TestSetSecretValidatesAndEncryptsForProxies(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for what, tc := range map[string]struct {
-		name  string
-		value []byte
-		says  string
+		name     string
+		value    []byte
+		wantText string
 	}{
 		"no name": {"", []byte("x"), "is required"}, "a path": {"../x", []byte("x"), "secret"},
 		"empty": {"x", nil, "0 bytes"}, "large": {"x", make([]byte, 64<<10+1), "65537 bytes"},
 	} {
 		_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", tc.name, tc.value)
-		wantKind(t, what, err, fault.Invalid, tc.says)
+		wantKind(t, what, err, fault.Invalid, tc.wantText)
 	}
 
 	// A user's secret can have the same name as one of the leader's internal secrets.
-	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("mine"))))
+	must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("mine"))))
 	proxy := w.joined(w.boot, "web-1", "eu-west")
 	member := seal.Member{Node: proxy.id(), Key: proxy.sealing}
 	own, err := member.Open(w.view().Keyring, keyring.GroupProxies, keyring.SecretHandoff)
@@ -320,13 +320,13 @@ func TestSecrets(t *testing.T) {
 			got, err, len(own))
 	}
 
-	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("later"))))
+	must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("later"))))
 	if got, err := member.Open(w.view().Keyring, keyring.GroupProxies,
 		keyring.UserSecret("handoff")); err != nil || string(got) != "later" {
 		t.Errorf("user secret after the update = %q, %v; want \"later\"", got, err)
 	}
 
-	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	w.eventually("the revoked proxy can no longer decrypt the proxies' group", func() bool { return !w.opens(proxy, keyring.GroupProxies) })
 	if fresh, err := (seal.Member{Node: w.firstNode.id(), Key: w.firstNode.sealing}).Open(w.view().Keyring,
@@ -336,9 +336,9 @@ func TestSecrets(t *testing.T) {
 	}
 }
 
-func second2[A, B any](_ A, _ B, err error) error { return err }
+func errorOf3[A, B any](_ A, _ B, err error) error { return err }
 
-func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
+func TestSessionKeyActivatesOnceAllLiveNodesAcknowledge(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j, slow, dead := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "slow", "us-east"), w.joined(w.boot,
@@ -402,12 +402,12 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 
 // A partitioned node keeps signing with a key that the mesh has already replaced. Its signatures must
 // verify until an hour after the node has learned of the replacement.
-func TestAKeyOutlivesItsHoldersIgnorance(t *testing.T) {
+func TestOldSessionKeyVerifiesUntilHolderSeesRotation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	away, near := w.joined(w.boot, "away", "eu-west"), w.joined(w.boot, "near", "eu-west")
+	partitioned, connected := w.joined(w.boot, "away", "eu-west"), w.joined(w.boot, "near", "eu-west")
 	old := map[*joiner]string{}
-	for _, j := range []*joiner{away, near} {
+	for _, j := range []*joiner{partitioned, connected} {
 		old[j] = w.view().Keyring.ActiveSessionKey(j.id()).KID
 		next := newKey(t)
 		_, err := w.Secrets.AnnounceSigningKey(t.Context(), j.id(),
@@ -416,30 +416,30 @@ func TestAKeyOutlivesItsHoldersIgnorance(t *testing.T) {
 	}
 
 	w.allNodesReport() // every node acknowledges both new keys; one node is partitioned right afterwards
-	is := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[old[j]].State }
+	oldKeyState := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[old[j]].State }
 	w.eventually("both old keys are verify-only", func() bool {
-		return is(near) == keyring.SigningVerifyOnly &&
-			is(away) == keyring.SigningVerifyOnly
+		return oldKeyState(connected) == keyring.SigningVerifyOnly &&
+			oldKeyState(partitioned) == keyring.SigningVerifyOnly
 	})
 
 	w.eventually("the old key of the connected node is destroyed", func() bool {
 		w.clock.advance(keyring.Skew)
-		w.allNodesReport(away)
-		return is(near) == keyring.SigningDestroyed
+		w.allNodesReport(partitioned)
+		return oldKeyState(connected) == keyring.SigningDestroyed
 	})
 
 	w.clock.advance(3 * time.Hour)
-	w.allNodesReport(away)
+	w.allNodesReport(partitioned)
 	w.settled()
-	if is(away) != keyring.SigningVerifyOnly {
+	if oldKeyState(partitioned) != keyring.SigningVerifyOnly {
 		t.Errorf("state of the partitioned node's old key = %s, want verify-only while the node may still sign with it",
-			is(away))
+			oldKeyState(partitioned))
 	}
 
 	w.eventually("the old key of the reconnected node is destroyed", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport()
-		return is(away) == keyring.SigningDestroyed
+		return oldKeyState(partitioned) == keyring.SigningDestroyed
 	})
 }
 
@@ -496,11 +496,11 @@ func TestAssertionKeysRotate(t *testing.T) {
 
 	w.clock.advance(25 * time.Hour) // keys also rotate because of their age
 	w.eventually("the daily rotation has started", func() bool {
-		return w.view().Keyring.SigningKeys[next.KID].State != keyring.SigningActive || announced(w)
+		return w.view().Keyring.SigningKeys[next.KID].State != keyring.SigningActive || hasAnnouncedAssertionKey(w)
 	})
 }
 
-func announced(w *world) bool {
+func hasAnnouncedAssertionKey(w *fixture) bool {
 	for _, k := range w.view().Keyring.SigningKeys {
 		if k.Kind == keyring.SigningAssertion && k.State == keyring.SigningAnnounced {
 			return true
@@ -510,7 +510,7 @@ func announced(w *world) bool {
 }
 
 // Of several concurrent announcements, exactly one succeeds, so a node never has two pending keys.
-func TestRacingAnnouncements(t *testing.T) {
+func TestConcurrentKeyAnnouncementsHaveOneWinner(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 

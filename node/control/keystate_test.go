@@ -17,14 +17,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const fourEyes = "kind: Settings\nname: mesh\nissuer: https://auth.example.com\nsign_in_host: " +
+const controlKeyApprovalSettings = "kind: Settings\nname: mesh\nissuer: https://auth.example.com\nsign_in_host: " +
 	"auth.example.com\ncontrol_key_approval: true\n"
 
 func grantsControl(r *iapmeshv1.IssueKeyRequest) {
 	r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY}
 }
 
-func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
+func TestSuspendedKeyRejectsJoinsUntilResumed(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" })
@@ -54,7 +54,7 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	w.joined(secret, "after", "eu-west")
 
 	// The key's lifetime keeps running while it is suspended.
-	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
+	must.Do(t, errOf3(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
 	w.clock.advance(48 * time.Hour)
 	k, _, err = w.Provision.ResumeKey(t.Context(), "admin/ana", "fleet")
 	must.Do(t, err)
@@ -76,9 +76,9 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	wantKind(t, "an unknown one", err, fault.NotFound, "nine")
 }
 
-func third[A, B any](_ A, _ B, err error) error { return err }
+func errOf3[A, B any](_ A, _ B, err error) error { return err }
 
-func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
+func TestControlKeyNeedsSecondAdminApproval(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	early := w.issue(grantsControl)
@@ -86,7 +86,7 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 		t.Errorf("state of a control key without the approval setting = %s, want active", s)
 	}
 
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, controlKeyApprovalSettings))))
 	if s := w.key(w.issue(nil).ID()).State; s != keyring.KeyActive {
 		t.Errorf("state of a proxy-only key = %s, want active", s)
 	}
@@ -118,7 +118,7 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 
 	// A key that was issued under the setting still needs approval after the setting is removed.
 	waiting := w.issue(grantsControl)
-	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Settings", Name: "mesh"})))
+	must.Do(t, errOf2(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Settings", Name: "mesh"})))
 	if s := w.key(w.issue(grantsControl).ID()).State; s != keyring.KeyActive {
 		t.Errorf("state of a control key issued after the setting was removed = %s, want active", s)
 	}
@@ -131,11 +131,11 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 	}
 }
 
-func TestASuccessorThatAwaitsApprovalTakesNothingOver(t *testing.T) {
+func TestPredecessorStaysActiveUntilSuccessorIsApproved(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "controls" })
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, controlKeyApprovalSettings))))
 	next, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)
 	rotate := func(by string, pub ed25519.PublicKey) (*keyring.Key, *keyring.Key, error) {
@@ -179,18 +179,18 @@ func TestASuccessorThatAwaitsApprovalTakesNothingOver(t *testing.T) {
 	last := newKey(t)
 	_, _, err = rotate("admin/ben", public(last))
 	must.Do(t, err)
-	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: next.ID()})))
+	must.Do(t, errOf4(w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: next.ID()})))
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ana", keyring.KeyID(public(last)))
 	wantKind(t, "approve", err, fault.Conflict, "is revoked now")
-	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
+	must.Do(t, errOf4(w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: keyring.KeyID(public(last))})))
 }
 
-func fourth[A, B, C any](_ A, _ B, _ C, err error) error { return err }
+func errOf4[A, B, C any](_ A, _ B, _ C, err error) error { return err }
 
 // A leader that cannot read the configuration does not know whether approval is required, so it refuses to
 // issue any key that might need approval.
-func TestWithoutAConfigurationNoKeyGrantsControl(t *testing.T) {
+func TestUnreadableConfigBlocksIssuingControlKeys(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	m := &iapmeshv1.Manifest{Entries: []*iapmeshv1.ManifestEntry{{Kind: "Settings", Name: "mesh",
@@ -210,7 +210,7 @@ func TestWithoutAConfigurationNoKeyGrantsControl(t *testing.T) {
 }
 
 // The caller supplies the public key, so it must be rejected if the mesh already uses it for anything else.
-func TestAKeyIsNobodyElse(t *testing.T) {
+func TestIssueAndRotateRejectPublicKeyInUse(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	node := w.joined(w.boot, "web-1", "eu-west")

@@ -23,7 +23,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestARuleWithTenThousandAddresses(t *testing.T) {
+func TestApplyRuleWithTenThousandEmails(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -39,7 +39,7 @@ func TestARuleWithTenThousandAddresses(t *testing.T) {
 	w.wantOutdated("while a node is of 0.2", err, "feature long-lists", "founder")
 
 	w.runs(w.firstNode, feature.All().Names())
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", req)))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", req)))
 	w.wantInUse("long-lists")
 
 	d := w.view().Config.Policy.Decide(&policy.Request{Route: "r", Method: "GET", Host: "r.example.com", Path: "/",
@@ -53,7 +53,7 @@ func TestARuleWithTenThousandAddresses(t *testing.T) {
 	}
 }
 
-func TestTooManyResourcesAreRefusedUnread(t *testing.T) {
+func TestApplyRejectsTooManyResourcesBeforeParsing(t *testing.T) {
 	t.Parallel()
 	req := &iapmeshv1.ApplyRequest{Resources: make([]*iapmeshv1.Resource, control.MaxResources+1)}
 	_, err := start(t).Apply(t.Context(), "admin/ana", req)
@@ -72,7 +72,7 @@ func numberedRoute(i, team int) string {
 // route.
 func withRoutes(t testing.TB, resources int) (changeOne func()) {
 	t.Helper()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.configure(func(c *control.Config) { c.Tick = time.Second })
 	w.start()
 
@@ -81,7 +81,7 @@ func withRoutes(t testing.TB, resources int) (changeOne func()) {
 	for i := range resources - strings.Count(provider, "kind:") {
 		yaml.WriteString(numberedRoute(i, i%200))
 	}
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, yaml.String()))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, yaml.String()))))
 
 	team := 0
 	return func() {
@@ -135,17 +135,17 @@ func loopWithCPUTime(b *testing.B, operation func()) {
 
 // Apply reuses the results of its first validation when it decides a second time. A change that is
 // committed in between must not be lost.
-func TestAChangeBetweenTheStepsOfAnApplyIsKept(t *testing.T) {
+func TestApplyKeepsChangeCommittedBetweenItsSteps(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	other := apply(t, zones("other")).Resources[0]
 	hash := resource.HashOf(resource.Ref{Kind: other.Kind, Name: other.Name}, other.Spec)
 
-	w.engine.setSpoil(func(txn store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(txn store.Txn) (bool, error) {
 		if len(txn.Puts) == 0 || !strings.HasPrefix(txn.Puts[0].Key, state.PrefixBlob) {
 			return false, nil
 		}
-		w.engine.setSpoil(nil)
+		w.engine.setCommitHook(nil)
 		_, err := w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutBlob(hash, other),
 			state.PutManifest(&iapmeshv1.Manifest{
 				Entries: []*iapmeshv1.ManifestEntry{{Kind: other.Kind, Name: other.Name, Hash: hash[:]}}})}})

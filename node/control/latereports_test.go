@@ -19,7 +19,7 @@ import (
 
 // busyFleet is a mesh of proxies whose audit logs grow with every report.
 type busyFleet struct {
-	*world
+	*fixture
 	ids    []string
 	sizes  []uint64 // last reported size of each proxy's audit log
 	second int      // elapsed virtual time, in seconds
@@ -29,7 +29,7 @@ type busyFleet struct {
 
 func newBusyFleet(t *testing.T, nodes int) *busyFleet {
 	t.Helper()
-	f := &busyFleet{world: newWorld(t), sizes: make([]uint64, nodes)}
+	f := &busyFleet{fixture: newFixture(t), sizes: make([]uint64, nodes)}
 	sealing, err := seal.GenerateSealingKey()
 	must.Do(t, err)
 
@@ -44,13 +44,13 @@ func newBusyFleet(t *testing.T, nodes int) *busyFleet {
 		if len(puts) == store.MaxOps || i == nodes-1 {
 			at, err := f.engine.Store.Commit(t.Context(), store.Txn{Puts: puts})
 			must.Do(t, err)
-			must.Do(t, second(f.source.WaitRevision(t.Context(), at)))
+			must.Do(t, errOf2(f.source.WaitRevision(t.Context(), at)))
 			puts = nil
 		}
 	}
 
 	// The controller becomes the leader without starting its task loop, so tasks run only in runFor.
-	f.engine.setSpoil(f.count)
+	f.engine.setCommitHook(f.count)
 	f.run(func(ctx context.Context) error {
 		return f.engine.RunAsLeader(ctx, func(ctx context.Context, term store.Term) error {
 			f.Lead(term, func() {})
@@ -103,7 +103,7 @@ func (f *busyFleet) wantRecorded(node int) {
 	}
 }
 
-func allReport(int) bool { return true }
+func everyProxyReports(int) bool { return true }
 
 func TestLateReportsCauseFewCommits(t *testing.T) {
 	t.Parallel()
@@ -120,7 +120,7 @@ func TestLateReportsCauseFewCommits(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			f := newBusyFleet(t, nodes)
-			f.runFor(time.Second, allReport)
+			f.runFor(time.Second, everyProxyReports)
 
 			random, next := rand.New(rand.NewPCG(1, 2)), make([]int, nodes)
 			f.runFor(5*time.Minute, func(i int) bool {
@@ -149,7 +149,7 @@ func TestLateReportsCauseFewCommits(t *testing.T) {
 func TestOneLateNodeIsRecordedAtOnce(t *testing.T) {
 	t.Parallel()
 	f := newBusyFleet(t, 30)
-	f.runFor(time.Second, allReport)
+	f.runFor(time.Second, everyProxyReports)
 	f.runFor(keyring.LiveWithin+time.Second, func(i int) bool { return i > 0 })
 
 	if end := f.view().Keyring.Nodes[f.ids[0]].AuditLogEnd; end.Size != f.sizes[0] {
@@ -161,7 +161,7 @@ func TestLostRegionIsRecordedInFullBatches(t *testing.T) {
 	t.Parallel()
 	const nodes = 400
 	f := newBusyFleet(t, nodes)
-	f.runFor(time.Second, allReport)
+	f.runFor(time.Second, everyProxyReports)
 
 	f.runFor(keyring.SilentAfter, func(int) bool { return false })
 	if f.records != nodes/2 {
@@ -176,7 +176,7 @@ func TestLostRegionIsRecordedInFullBatches(t *testing.T) {
 		t.Errorf("%d commits rewrote %d records, want 8 commits and each record once", f.commits, f.records)
 	}
 
-	f.runFor(time.Second, allReport)
+	f.runFor(time.Second, everyProxyReports)
 	for _, n := range f.view().Keyring.Nodes {
 		if n.Silent {
 			t.Fatalf("%s is still marked silent after its report", n.Name)

@@ -21,7 +21,7 @@ import (
 const leaveAfter = 2 * time.Minute
 
 // fleet joins count proxies in region, using a key that has leave_after set.
-func (w *world) fleet(region string, count int) (key keyring.ProvisioningSecret, nodes []*joiner) {
+func (w *fixture) fleet(region string, count int) (key keyring.ProvisioningSecret, nodes []*joiner) {
 	key = w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.LeaveAfter = durationpb.New(leaveAfter) })
 	for i := range count {
 		nodes = append(nodes, w.joined(key, fmt.Sprintf("%s-%02d", region, i), region))
@@ -30,14 +30,14 @@ func (w *world) fleet(region string, count int) (key keyring.ProvisioningSecret,
 	return key, nodes
 }
 
-func (w *world) leaveByRule(nodes ...*joiner) {
+func (w *fixture) waitLeftByRule(nodes ...*joiner) {
 	w.t.Helper()
 	w.eventually("the nodes have left because of leave_after", func() bool {
 		return !slices.ContainsFunc(nodes, func(j *joiner) bool { return !w.node(j).LeftByRule() })
 	})
 }
 
-func (w *world) stay(when string, nodes ...*joiner) {
+func (w *fixture) wantStillTrusted(when string, nodes ...*joiner) {
 	w.t.Helper()
 	w.settled()
 	for _, j := range nodes {
@@ -47,14 +47,14 @@ func (w *world) stay(when string, nodes ...*joiner) {
 	}
 }
 
-func (w *world) unconfirmed(at revision.Revision) (names []string) {
+func (w *fixture) unconfirmed(at revision.Revision) (names []string) {
 	for _, n := range w.Rollout(at).Unconfirmed {
 		names = append(names, n.Name)
 	}
 	return names
 }
 
-func TestSilentProxiesLeaveByTheRuleOfTheirRotatedKey(t *testing.T) {
+func TestLeaveAfterStillAppliesAfterKeyRotation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key, nodes := w.fleet("a", 5)
@@ -68,10 +68,10 @@ func TestSilentProxiesLeaveByTheRuleOfTheirRotatedKey(t *testing.T) {
 	w.eventually("the node is bound to the successor key", func() bool { return w.node(gone[0]).BoundKey == next.ID() })
 
 	w.reportFor(leaveAfter-time.Second, gone...)
-	w.stay("a second before", nodes...)
+	w.wantStillTrusted("a second before", nodes...)
 	w.reportFor(time.Second, gone...)
-	w.leaveByRule(gone...)
-	w.stay("those that report", nodes[2:]...)
+	w.waitLeftByRule(gone...)
+	w.wantStillTrusted("those that report", nodes[2:]...)
 
 	if w.written(state.NodePath(gone[0].id())) != w.written(state.NodePath(gone[1].id())) {
 		t.Error("the two silent proxies left in separate commits, want one commit")
@@ -84,9 +84,9 @@ func TestSilentProxiesLeaveByTheRuleOfTheirRotatedKey(t *testing.T) {
 	}
 }
 
-func TestNoPartitionLeaderOrClockRemovesProxies(t *testing.T) {
+func TestLeaveAfterIgnoresPartitionsFailoversAndClockJumps(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.clock.jump(0)
 	stop := w.lead(w.Controller)
 	_, near := w.fleet("a", 4)
@@ -94,37 +94,37 @@ func TestNoPartitionLeaderOrClockRemovesProxies(t *testing.T) {
 	all := slices.Concat(near, far)
 
 	w.reportFor(2*leaveAfter, far...)
-	w.stay("a region is cut off", all...)
+	w.wantStillTrusted("a region is cut off", all...)
 	w.reportFor(30*time.Second, far[1])
-	w.stay("one node of it is back", all...)
+	w.wantStillTrusted("one node of it is back", all...)
 
 	w.reportFor(time.Minute)
 	w.reportFor(2*leaveAfter, all[1:]...)
-	w.stay("the leader is cut off with one proxy", all...)
+	w.wantStillTrusted("the leader is cut off with one proxy", all...)
 	w.reportFor(30*time.Second, near[1])
-	w.stay("all but one are back", all...)
+	w.wantStillTrusted("all but one are back", all...)
 
 	w.reportFor(time.Minute)
 	w.clock.advance(2 * leaveAfter)
 	w.allNodesReport(near[1])
-	w.stay("the leader was stopped", all...)
+	w.wantStillTrusted("the leader was stopped", all...)
 
 	w.reportFor(time.Minute)
 	w.reportFor(leaveAfter-10*time.Second, near[1])
 	w.clock.jump(time.Hour)
-	w.stay("its clock has jumped", all...)
+	w.wantStillTrusted("its clock has jumped", all...)
 	w.clock.jump(-time.Hour)
 
 	stop()
 	w.configure(func(*control.Config) {})
 	w.start()
 	w.reportFor(leaveAfter-10*time.Second, near[1])
-	w.stay("another node leads", all...)
+	w.wantStillTrusted("another node leads", all...)
 	w.reportFor(10*time.Second, near[1])
-	w.leaveByRule(near[1])
+	w.waitLeftByRule(near[1])
 }
 
-func TestAProxyThatLeftByRuleIsUnconfirmedWhileItMayServe(t *testing.T) {
+func TestProxyRemovedByLeaveAfterStaysUnconfirmedInRollout(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key, nodes := w.fleet("a", 9)
@@ -135,41 +135,41 @@ func TestAProxyThatLeftByRuleIsUnconfirmedWhileItMayServe(t *testing.T) {
 
 	w.Reports.HearAuditLogEnd(stopped.id(), &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Closed: true})
 	w.reportFor(leaveAfter, gone...)
-	w.leaveByRule(gone...)
+	w.waitLeftByRule(gone...)
 
 	at, err := w.revoke(user, "okta/ana", true)
 	must.Do(t, err)
 	w.allNodesReport()
 	must.Do(t, <-w.watch(at, true))
 
-	want := func(when string, at revision.Revision, names ...string) {
+	wantUnconfirmed := func(when string, at revision.Revision, names ...string) {
 		t.Helper()
 		if got := w.unconfirmed(at); !slices.Equal(got, names) {
 			t.Errorf("%s: unconfirmed nodes = %v, want %v", when, got, names)
 		}
 	}
 
-	want("a change that they had", before)
-	want("at first", at, "a-00", "a-01", "a-02")
+	wantUnconfirmed("a change that they had", before)
+	wantUnconfirmed("at first", at, "a-00", "a-01", "a-02")
 
 	rejoin := func(name string, signer ed25519.PrivateKey) {
 		j := newJoiner(t, key, name, "a")
 		j.body.FormerNode, j.body.FormerSignature = returns.id(), ed25519.Sign(signer, keyring.RejoinMessage(j.id()))
-		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, errOf2(w.Provision.Join(t.Context(), j.attempt())))
 	}
 
 	rejoin("other", newKey(t))
-	want("without a proof", at, "a-00", "a-01", "a-02")
+	wantUnconfirmed("without a proof", at, "a-00", "a-01", "a-02")
 	rejoin("a-01", returns.node)
-	want("one has joined anew", at, "a-00", "a-02")
+	wantUnconfirmed("one has joined anew", at, "a-00", "a-02")
 
-	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: removed.id()})))
-	want("an administrator has removed one", at, "a-00")
+	must.Do(t, errOf2(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: removed.id()})))
+	wantUnconfirmed("an administrator has removed one", at, "a-00")
 	w.clock.advance(keyring.LeftAfter)
-	want("a week later", at)
+	wantUnconfirmed("a week later", at)
 }
 
-func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
+func TestRolloutSummaryIsTruncatedAndRateLimited(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	_, nodes := w.fleet("a", 22)
@@ -194,7 +194,7 @@ func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
 	}
 
 	for _, j := range append(nodes, w.firstNode) {
-		w.says(j, at)
+		w.reportsRevision(j, at)
 		w.Rollout(at) // gives the watcher time to run
 	}
 	must.Do(t, <-done)
@@ -203,7 +203,7 @@ func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
 	}
 }
 
-func TestMaxStalenessEndsTheDoubtAboutAProxy(t *testing.T) {
+func TestMaxStalenessRemovesProxyFromUnconfirmedList(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	_, nodes := w.fleet("a", 4)
@@ -213,9 +213,9 @@ func TestMaxStalenessEndsTheDoubtAboutAProxy(t *testing.T) {
 	w.reportFor(leaveAfter, current, outdated)
 
 	// outdated fell silent first. If it left alone, the next dismissal waits until the clock has advanced.
-	w.leaveByRule(outdated)
+	w.waitLeftByRule(outdated)
 	w.reportFor(10*time.Second, current)
-	w.leaveByRule(current)
+	w.waitLeftByRule(current)
 
 	at := w.view().Revision
 	if got := w.unconfirmed(at); len(got) != 2 {
@@ -227,13 +227,13 @@ func TestMaxStalenessEndsTheDoubtAboutAProxy(t *testing.T) {
 	}
 }
 
-func TestAProxyThatWillLeaveByRuleCausesNoWarning(t *testing.T) {
+func TestNoNodeDownWarningForProxyAboutToLeave(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	_, near := w.fleet("a", 3)
 	_, far := w.fleet("b", 1)
 
-	want := func(when string, nodes ...*joiner) {
+	wantDownWarnings := func(when string, nodes ...*joiner) {
 		t.Helper()
 		status, err := w.Status(t.Context())
 		must.Do(t, err)
@@ -248,8 +248,8 @@ func TestAProxyThatWillLeaveByRuleCausesNoWarning(t *testing.T) {
 
 	silent := []*joiner{near[0], near[1], far[0]}
 	w.reportFor(time.Minute, silent...)
-	want("only the one whose region is down", far[0])
+	wantDownWarnings("only the one whose region is down", far[0])
 
 	w.reportFor(leaveAfter, silent...)
-	want("most of the mesh, which stays", silent...)
+	wantDownWarnings("most of the mesh, which stays", silent...)
 }

@@ -15,7 +15,7 @@ import (
 
 // An attacker who joins with a stolen key may leave before being detected, and still holds the node's
 // session key.
-func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
+func TestQuarantineRevokesSessionKeysOfDepartedNodes(t *testing.T) {
 	t.Parallel()
 	for name, first := range map[string]iapmeshv1.Cascade{"at once": 0,
 		"after a keep": iapmeshv1.Cascade_CASCADE_KEEP} {
@@ -29,14 +29,14 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 				w.revokeKey(stolen.ID(), first)
 			}
 
-			must.Do(t, second(w.Provision.Leave(t.Context(), thief.id())))
-			must.Do(t, second(w.Provision.Leave(t.Context(), other.id())))
-			is := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[kidOf(j)].State }
-			if is(thief) != keyring.SigningVerifyOnly {
-				t.Fatalf("session key of the node that left is %s, want verify-only", is(thief))
+			must.Do(t, errOf2(w.Provision.Leave(t.Context(), thief.id())))
+			must.Do(t, errOf2(w.Provision.Leave(t.Context(), other.id())))
+			sessionKeyState := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[kidOf(j)].State }
+			if sessionKeyState(thief) != keyring.SigningVerifyOnly {
+				t.Fatalf("session key of the node that left is %s, want verify-only", sessionKeyState(thief))
 			}
 			w.allNodesReport()
-			w.sees(w.firstNode, of(thief, 3), of(other, 5))
+			w.reportsSessions(w.firstNode, mintedBy(thief, 3), mintedBy(other, 5))
 
 			for cascade, want := range map[iapmeshv1.Cascade]string{
 				iapmeshv1.Cascade_CASCADE_KEEP:       "nodes [] keys 0 sessions 0 lost []",
@@ -49,8 +49,8 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 					t.Errorf("dry run of %s = %s, want %s", cascade, got, want)
 				}
 			}
-			if is(thief) != keyring.SigningVerifyOnly {
-				t.Errorf("session key after the dry run is %s, want it still verify-only", is(thief))
+			if sessionKeyState(thief) != keyring.SigningVerifyOnly {
+				t.Errorf("session key after the dry run is %s, want it still verify-only", sessionKeyState(thief))
 			}
 
 			survey, err := w.Provision.Snapshot()
@@ -60,10 +60,10 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 			key, affected, at, err := w.Provision.RevokeKey(t.Context(), "admin/ana", quarantine)
 			must.Do(t, err)
 
-			if is(thief) != keyring.SigningRevoked || is(honest) != keyring.SigningRevoked ||
-				is(other) != keyring.SigningVerifyOnly || w.node(thief).State != keyring.NodeLeft {
+			if sessionKeyState(thief) != keyring.SigningRevoked || sessionKeyState(honest) != keyring.SigningRevoked ||
+				sessionKeyState(other) != keyring.SigningVerifyOnly || w.node(thief).State != keyring.NodeLeft {
 				t.Errorf("session keys: thief %s (node %s), honest %s, other %s; want revoked (left), revoked, verify-only",
-					is(thief), w.node(thief).State, is(honest), is(other))
+					sessionKeyState(thief), w.node(thief).State, sessionKeyState(honest), sessionKeyState(other))
 			}
 			if w.written(state.SigningKeyPath(kidOf(thief))) != at || w.written(state.KeyPath(stolen.ID())) != at {
 				t.Error("the provisioning key and the session key were not both revoked at the returned revision, want one commit")
@@ -82,12 +82,12 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 func kidOf(j *joiner) string { return keyring.SigningKID(keyring.SigningSession, public(j.session)) }
 
 // All session keys that a departed node left behind are revoked, however many there are.
-func TestAQuarantineReachesMoreSessionKeysThanACommitHolds(t *testing.T) {
+func TestQuarantineRevokesSessionKeysAcrossSeveralCommits(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	stolen := w.issue(nil)
 	thief := w.joined(stolen, "thief", "us-east")
-	must.Do(t, second(w.Provision.Leave(t.Context(), thief.id())))
+	must.Do(t, errOf2(w.Provision.Leave(t.Context(), thief.id())))
 
 	for range store.MaxOps + 30 {
 		public, _, err := ed25519.GenerateKey(nil)
@@ -112,12 +112,12 @@ func TestAQuarantineReachesMoreSessionKeysThanACommitHolds(t *testing.T) {
 
 // A node that never confirmed its join with its certificate was never a member, so signatures of its first
 // session key must not verify.
-func TestWhoNeverConfirmedHasSignedNothing(t *testing.T) {
+func TestUnconfirmedNodeSessionKeyIsRevokedOnDeparture(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	never, left := newJoiner(t, w.issue(nil), "never", "us-east"), w.joined(w.boot, "left", "us-east")
-	must.Do(t, second(w.Provision.Join(t.Context(), never.attempt())))
-	must.Do(t, second(w.Provision.Leave(t.Context(), left.id())))
+	must.Do(t, errOf2(w.Provision.Join(t.Context(), never.attempt())))
+	must.Do(t, errOf2(w.Provision.Leave(t.Context(), left.id())))
 
 	w.clock.advance(keyring.UnconfirmedAfter)
 	w.eventually("departure", func() bool { return w.node(never).State == keyring.NodeLeft })
@@ -131,7 +131,7 @@ func TestWhoNeverConfirmedHasSignedNothing(t *testing.T) {
 }
 
 // Repeating a revocation succeeds and reports its progress, but writes no further record.
-func TestRevokingWhatIsRevokedChangesNothing(t *testing.T) {
+func TestRepeatedRevocationChangesNothing(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(nil)
@@ -154,14 +154,14 @@ func TestRevokingWhatIsRevokedChangesNothing(t *testing.T) {
 	} {
 		first, err := tc.revoke()
 		must.Do(t, err)
-		records := len(w.auditLog.of(audit.KindRevocation))
+		records := len(w.auditLog.ofKind(audit.KindRevocation))
 
-		must.Do(t, second(w.revoke(user, "okta/ana", false))) // an unrelated revocation advances the revision
-		must.Do(t, second(tc.revoke()))
+		must.Do(t, errOf2(w.revoke(user, "okta/ana", false))) // an unrelated revocation advances the revision
+		must.Do(t, errOf2(tc.revoke()))
 		if w.written(tc.path) != first {
 			t.Errorf("%s: revoked at revision %s and rewritten at %s, want no second write", what, first, w.written(tc.path))
 		}
-		if n := len(w.auditLog.of(audit.KindRevocation)) - 1; n != records {
+		if n := len(w.auditLog.ofKind(audit.KindRevocation)) - 1; n != records {
 			t.Errorf("%s: audit records went from %d to %d, want no new record", what, records, n)
 		}
 	}
@@ -173,7 +173,7 @@ func TestRevokingWhatIsRevokedChangesNothing(t *testing.T) {
 }
 
 // ofKind returns the audit records of a kind, except for change.in_force records.
-func (tr *auditLog) of(kind audit.Kind) (out []*audit.Record) {
+func (tr *auditLog) ofKind(kind audit.Kind) (out []*audit.Record) {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()
 	for _, r := range tr.records {

@@ -20,12 +20,12 @@ import (
 )
 
 // reportsSessions makes a node report how many sessions it has seen from each issuing node.
-func (w *world) sees(by *joiner, minted ...*iapmeshv1.MintedSessions) {
+func (w *fixture) reportsSessions(by *joiner, minted ...*iapmeshv1.MintedSessions) {
 	v := w.view()
 	w.Reports.Set(by.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(v.Revision), Minted: minted})
 }
 
-func of(minter *joiner, sessions uint64) *iapmeshv1.MintedSessions {
+func mintedBy(minter *joiner, sessions uint64) *iapmeshv1.MintedSessions {
 	return &iapmeshv1.MintedSessions{Node: minter.id(), Sessions: sessions}
 }
 
@@ -41,7 +41,7 @@ func countText(c *iapmeshv1.SessionCount) string {
 }
 
 // lineageText renders a lineage as text, with one line per key and one line per node.
-func tree(l *iapmeshv1.Lineage, names map[string]string) string {
+func lineageText(l *iapmeshv1.Lineage, names map[string]string) string {
 	var lines []string
 	for _, k := range l.Keys {
 		lines = append(lines, fmt.Sprintf("%s %s: %s", names[k.Key.Id],
@@ -54,7 +54,7 @@ func tree(l *iapmeshv1.Lineage, names map[string]string) string {
 	return strings.Join(append(lines, "in all: "+countText(l.Sessions)), "\n")
 }
 
-func TestALineageIsTheTreeUnderTheChainOfAKey(t *testing.T) {
+func TestLineageCoversWholeRotationChain(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" })
@@ -69,9 +69,9 @@ func TestALineageIsTheTreeUnderTheChainOfAKey(t *testing.T) {
 	names := map[string]string{secret.ID(): "first", next.ID(): "second"}
 	w.awaitBound(one, next.ID())
 
-	w.sees(w.firstNode, of(one, 7), of(two, 1))
-	w.sees(one, of(one, 2), of(other, 3), &iapmeshv1.MintedSessions{Node: "n-unknown", Sessions: 1000})
-	w.sees(two, of(two, 2))
+	w.reportsSessions(w.firstNode, mintedBy(one, 7), mintedBy(two, 1))
+	w.reportsSessions(one, mintedBy(one, 2), mintedBy(other, 3), &iapmeshv1.MintedSessions{Node: "n-unknown", Sessions: 1000})
+	w.reportsSessions(two, mintedBy(two, 2))
 	// The node "other" sends no report.
 	want := `first retiring: 7-9 (1 silent)
   eu-west/web-1 bound to second, live true, 1 keys: 7-9 (1 silent)
@@ -82,7 +82,7 @@ in all: 9-12 (1 silent)`
 	for _, ref := range []string{secret.ID(), next.ID(), "fleet"} {
 		l, err := w.descendants(ref)
 		must.Do(t, err)
-		if diff := cmp.Diff(want, tree(l, names)); diff != "" {
+		if diff := cmp.Diff(want, lineageText(l, names)); diff != "" {
 			t.Errorf("lineage of %s (-want +got):\n%s", ref, diff)
 		}
 		if len(l.Nodes) != 4 || !slices.ContainsFunc(l.Nodes,
@@ -92,9 +92,9 @@ in all: 9-12 (1 silent)`
 	}
 
 	// A node that has not reported for too long counts as silent, and its last report is ignored.
-	w.sees(other)
+	w.reportsSessions(other)
 	w.clock.advance(keyring.LiveWithin + time.Second)
-	w.sees(two, of(two, 2))
+	w.reportsSessions(two, mintedBy(two, 2))
 	l, err := w.descendants("fleet")
 	must.Do(t, err)
 	if got := countText(l.Sessions); got != "2 (3 silent)" || l.Keys[0].Nodes[0].Live ||
@@ -109,7 +109,7 @@ in all: 9-12 (1 silent)`
 
 // A new leader has not received any reports yet, so it derives a node's last-seen time from the node's
 // certificate.
-func TestWhenANodeWasSeenIsKnownToEveryLeader(t *testing.T) {
+func TestLastSeenFollowsJoinReportAndRenewal(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	joined := w.clock.now()
@@ -127,11 +127,11 @@ func TestWhenANodeWasSeenIsKnownToEveryLeader(t *testing.T) {
 		want string
 	}{
 		{"it has joined, and never reported", func() {}, "0s"},
-		{"it reports", func() { w.clock.advance(time.Minute); w.sees(j) }, "1m0s"},
+		{"it reports", func() { w.clock.advance(time.Minute); w.reportsSessions(j) }, "1m0s"},
 		{"it renews", func() {
 			w.clock.advance(time.Minute)
 			must.Do(t,
-				second(w.Provision.Renew(t.Context(), j.id(), j.body.Csr)))
+				errOf2(w.Provision.Renew(t.Context(), j.id(), j.body.Csr)))
 		}, "2m0s"},
 	} {
 		step.do()
@@ -140,16 +140,16 @@ func TestWhenANodeWasSeenIsKnownToEveryLeader(t *testing.T) {
 }
 
 // A malicious node cannot use up the leader's memory with a report, or name nodes that do not exist.
-func TestWhatAReportSaysOfSessionsIsBounded(t *testing.T) {
+func TestReportedSessionCountsAreBounded(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "eu-west")
-	many := []*iapmeshv1.MintedSessions{{Node: strings.Repeat("n", 5000)}, of(j, 1<<60)}
+	many := []*iapmeshv1.MintedSessions{{Node: strings.Repeat("n", 5000)}, mintedBy(j, 1<<60)}
 	for range 500 {
-		many = append(many, of(j, 1))
+		many = append(many, mintedBy(j, 1))
 	}
 
-	w.sees(j, many...)
+	w.reportsSessions(j, many...)
 
 	report, _ := w.Reports.Get(j.id())
 	if len(report.Minted) != 100 || report.Minted[0].Sessions != 1 {
@@ -158,14 +158,14 @@ func TestWhatAReportSaysOfSessionsIsBounded(t *testing.T) {
 	}
 }
 
-func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
+func TestRevocationPreviewShowsBlastRadius(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, lineageYAML))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, lineageYAML))))
 	secret := w.issue(nil)
 	bystander, j := w.joined(w.boot, "bystander", "eu-west"), w.joined(secret, "web-1", "us-east")
 	w.allNodesReport()
-	w.sees(w.firstNode, of(j, 2), of(bystander, 1))
+	w.reportsSessions(w.firstNode, mintedBy(j, 2), mintedBy(bystander, 1))
 	w.eventually("us-east has an assertion key",
 		func() bool { return w.view().Keyring.ActiveAssertionKey("us-east", "") != nil })
 
@@ -217,7 +217,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	_, affected, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	must.Do(t, err)
-	w.sees(w.firstNode)
+	w.reportsSessions(w.firstNode)
 	if got, want := blastText(survey.Blast(affected)),
 		"nodes [web-1 revoked] keys 2 sessions 2 lost [billing/us-east]"; got != want {
 		t.Errorf("blast radius of the real revocation = %s, want %s", got, want)
@@ -256,10 +256,10 @@ allow: [{groups: [okta/finance]}]
 `
 
 // The preview of a cascade that would lose the quorum shows both the refusal and the full blast radius.
-func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
+func TestRevocationPreviewReportsQuorumLoss(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	voters := &electorate{members: map[string]rollout.Voter{w.firstNode.id(): {ID: w.firstNode.id(),
+	w := newFixture(t)
+	voters := &fakeVoters{members: map[string]rollout.Voter{w.firstNode.id(): {ID: w.firstNode.id(),
 		Voter: true}}}
 	w.configure(func(c *control.Config) { c.Voters = voters })
 	w.start()
@@ -292,13 +292,13 @@ func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
 }
 
 // descendants returns the lineage of a key.
-func (w *world) descendants(key string) (*iapmeshv1.Lineage, error) {
+func (w *fixture) descendants(key string) (*iapmeshv1.Lineage, error) {
 	resp, err := w.Provision.GetLineage(w.t.Context(), &iapmeshv1.GetLineageRequest{Key: key})
 	return resp.GetLineage(), err
 }
 
 // blastRadius previews the revocation of a node.
-func (w *world) blastRadius(node string) (*iapmeshv1.BlastRadius, error) {
+func (w *fixture) blastRadius(node string) (*iapmeshv1.BlastRadius, error) {
 	resp, err := w.Provision.PreviewNodeRevocation(w.t.Context(),
 		&iapmeshv1.PreviewNodeRevocationRequest{Node: node})
 	return resp.GetBlast(), err

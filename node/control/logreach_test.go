@@ -10,13 +10,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAControlNodeHearsHowFarItsLogHadCome(t *testing.T) {
+func TestBeforeVoteReturnsLastReportedLogPosition(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	second := w.joined(w.boot, "ctl-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
 	proxy := w.joined(w.boot, "px-1", "us-east")
 
-	_, err := w.server(as(proxy), nil).BeforeVote(t.Context(), &iapmeshv1.BeforeVoteRequest{})
+	_, err := w.server(callerIs(proxy), nil).BeforeVote(t.Context(), &iapmeshv1.BeforeVoteRequest{})
 	wantKind(t, "asked by a proxy", err, fault.Denied, "not a control node")
 
 	for _, n := range []*joiner{second, proxy} { // a log position that a proxy reports is not stored
@@ -25,7 +25,7 @@ func TestAControlNodeHearsHowFarItsLogHadCome(t *testing.T) {
 	}
 	before := &iapmeshv1.BeforeVoteResponse{}
 	w.eventually("the leader has stored the control node's log position", func() bool {
-		before, err = w.server(as(second), fault.New(fault.Unavailable, "no quorum")).BeforeVote(t.Context(),
+		before, err = w.server(callerIs(second), fault.New(fault.Unavailable, "no quorum")).BeforeVote(t.Context(),
 			&iapmeshv1.BeforeVoteRequest{LogEnd: 69})
 		must.Do(t, err)
 		return before.Reached == 70

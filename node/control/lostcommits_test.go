@@ -22,7 +22,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func (w *world) entries() []store.Entry {
+func (w *fixture) entries() []store.Entry {
 	w.t.Helper()
 	entries, _, err := w.engine.List(w.t.Context(), "")
 	must.Do(w.t, err)
@@ -32,9 +32,9 @@ func (w *world) entries() []store.Entry {
 // forget rolls the store back to earlier entries, as if the control nodes had lost the later commits. It
 // returns what a node that still has those commits would hand in. Records that the leader maintains itself,
 // such as recipient groups, are not rolled back.
-func (w *world) forget(earlier []store.Entry) *control.Forgotten {
+func (w *fixture) forget(earlier []store.Entry) *control.Forgotten {
 	w.t.Helper()
-	of := func(entries []store.Entry) map[string]store.Entry {
+	rolledBackByKey := func(entries []store.Entry) map[string]store.Entry {
 		out := map[string]store.Entry{}
 		for _, e := range entries {
 			for _, prefix := range []string{state.PrefixKey, state.PrefixNode, state.PrefixFormer, state.PrefixAdmin,
@@ -47,12 +47,12 @@ func (w *world) forget(earlier []store.Entry) *control.Forgotten {
 		return out
 	}
 
-	lost, was := of(w.entries()), of(earlier)
+	lost, was := rolledBackByKey(w.entries()), rolledBackByKey(earlier)
 	for key, e := range lost {
 		if before, there := was[key]; !there {
 			at, err := w.engine.Commit(w.t.Context(), store.Txn{Deletes: []string{key}})
 			must.Do(w.t, err)
-			must.Do(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
+			must.Do(w.t, errOf2(w.source.WaitRevision(w.t.Context(), at)))
 		} else if !bytes.Equal(before.Value, e.Value) {
 			w.write(before)
 		}
@@ -64,17 +64,17 @@ func (w *world) forget(earlier []store.Entry) *control.Forgotten {
 	}
 
 	return control.FindForgotten(slices.Collect(maps.Values(lost)),
-		slices.Collect(maps.Values(of(w.entries()))))
+		slices.Collect(maps.Values(rolledBackByKey(w.entries()))))
 }
 
-func handIn(f *control.Forgotten) *iapmeshv1.HandInRequest {
+func handInRequest(f *control.Forgotten) *iapmeshv1.HandInRequest {
 	return &iapmeshv1.HandInRequest{
 		After: state.RevisionProto(f.After), Until: state.RevisionProto(f.Until),
 		Denials: state.DenialsProto(f.Denials),
 	}
 }
 
-func (w *world) lost() map[string]string {
+func (w *fixture) lostDenials() map[string]string {
 	w.t.Helper()
 	lost, err := w.LostCommits(w.t.Context())
 	must.Do(w.t, err)
@@ -90,7 +90,7 @@ func (w *world) lost() map[string]string {
 }
 
 // Revocations in lost commits are applied again. Grants in lost commits are not.
-func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
+func TestLostCommitsRestoreDenialsButNotGrants(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	ctx := t.Context()
@@ -119,32 +119,32 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	revoke(onUser, "dev/lent", false)
 	session := strings.Repeat("ab", 16)
 	revoke(onSession, session, false)
-	must.Do(t, fourth(w.Provision.RevokeKey(ctx, "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: stolen.ID()})))
+	must.Do(t, errOf4(w.Provision.RevokeKey(ctx, "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: stolen.ID()})))
 	must.Do(t, errOf(w.Provision.SuspendKey(ctx, "admin/ana", doubtful.ID(), "")))
 	must.Do(t, errOf(w.Provision.ResumeKey(ctx, "admin/ana", idle.ID())))
 	revoke(onNode, thief.id(), false)
-	must.Do(t, second(w.Provision.QuarantineNode(txn.WithCaller(ctx, "admin/ana"),
+	must.Do(t, errOf2(w.Provision.QuarantineNode(txn.WithCaller(ctx, "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: odd.id(), Reason: "odd"})))
-	must.Do(t, second(w.Provision.RemoveNode(txn.WithCaller(ctx, "admin/ana"),
+	must.Do(t, errOf2(w.Provision.RemoveNode(txn.WithCaller(ctx, "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: old.id(), Reason: "scrapped"})))
-	must.Do(t, second(w.Provision.RevokeAdmin(txn.WithCaller(ctx, "admin/ana"),
+	must.Do(t, errOf2(w.Provision.RevokeAdmin(txn.WithCaller(ctx, "admin/ana"),
 		&iapmeshv1.RevokeAdminRequest{Admin: "bob", Reason: "left"})))
-	must.Do(t, second(w.Provision.IssueAdmin(txn.WithCaller(ctx, "admin/ana"), adminRequest(t, "carol"))))
+	must.Do(t, errOf2(w.Provision.IssueAdmin(txn.WithCaller(ctx, "admin/ana"), adminRequest(t, "carol"))))
 	w.joined(w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fresh" }), "late", "eu-west")
-	must.Do(t, second(w.Apply(ctx, "admin/ana", apply(t, restoredYAML))))
+	must.Do(t, errOf2(w.Apply(ctx, "admin/ana", apply(t, restoredYAML))))
 
 	forgotten := w.forget(earlier)
 	if k := w.view().Keyring; k.Blocked("dev/eve") != nil || !k.Nodes[thief.id()].Trusted() {
 		t.Fatal("after the rollback, eve is still blocked or the thief is still untrusted, want both revocations lost")
 	}
 
-	wantKind(t, "on a proxy's word", second(w.HandIn(ctx, proxy.id(), handIn(forgotten))), fault.Denied,
+	wantKind(t, "on a proxy's word", errOf2(w.HandIn(ctx, proxy.id(), handInRequest(forgotten))), fault.Denied,
 		"not a control node")
 	if w.view().Keyring.Blocked("dev/eve") != nil {
 		t.Fatal("eve is blocked after a proxy's hand-in, want the hand-in rejected")
 	}
 
-	must.Do(t, second(w.HandIn(ctx, w.firstNode.id(), handIn(forgotten))))
+	must.Do(t, errOf2(w.HandIn(ctx, w.firstNode.id(), handInRequest(forgotten))))
 	k := w.view().Keyring
 	got := map[string]any{
 		"eve": k.Blocked("dev/eve") != nil, "before": k.Blocked("dev/before") != nil,
@@ -170,16 +170,16 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 		"key " + stolen.ID(): "in force", "key " + doubtful.ID(): "in force",
 		"node " + thief.id(): "in force", "node " + odd.id(): "in force", "node " + old.id(): "in force",
 		"admin " + bob.Admin.Id: "in force",
-	}, w.lost()); diff != "" {
+	}, w.lostDenials()); diff != "" {
 		t.Errorf("lost denials shown to the administrator (-want +got):\n%s", diff)
 	}
 
 	at := w.written(state.RevocationPath(keyring.RevokeSubject, "dev/eve"))
-	must.Do(t, second(w.HandIn(ctx, w.firstNode.id(), handIn(forgotten))))
+	must.Do(t, errOf2(w.HandIn(ctx, w.firstNode.id(), handInRequest(forgotten))))
 	if again := w.written(state.RevocationPath(keyring.RevokeSubject, "dev/eve")); again != at ||
-		len(w.lost()) != 8 {
+		len(w.lostDenials()) != 8 {
 		t.Errorf("after a repeated hand-in: eve's block was written at %v, want it unchanged at %v; %d denials are listed, want 8",
-			again, at, len(w.lost()))
+			again, at, len(w.lostDenials()))
 	}
 
 	status, err := w.Status(ctx)
@@ -189,14 +189,14 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 		t.Errorf("status warnings = %v, want one about lost commits and one about the quarantined node", status.Warnings)
 	}
 
-	must.Do(t, second(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"), &iapmeshv1.SettleLostCommitsRequest{})))
-	if len(w.lost()) != 0 {
+	must.Do(t, errOf2(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"), &iapmeshv1.SettleLostCommitsRequest{})))
+	if len(w.lostDenials()) != 0 {
 		t.Error("lost denials are still listed after SettleLostCommits, want none")
 	}
 	if got := w.auditLog.with(audit.KindAdmin, "action", "history.settle"); len(got) != 1 || got[0].Detail["after"] == "" {
 		t.Errorf("history.settle audit records = %+v, want one that says which commits were found", got)
 	}
-	wantKind(t, "settled twice", second(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"),
+	wantKind(t, "settled twice", errOf2(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"),
 		&iapmeshv1.SettleLostCommitsRequest{})), fault.NotFound, "")
 }
 
@@ -225,19 +225,19 @@ func TestLostDenialsRevokeTheLastOwnerButKeepQuorum(t *testing.T) {
 		"user no provider":                          "", "nonsense x": "expected session",
 		"user dev/eve": "in force",
 	} {
-		if rollout, listed := w.lost()[what]; !listed || !strings.Contains(rollout, says) {
+		if rollout, listed := w.lostDenials()[what]; !listed || !strings.Contains(rollout, says) {
 			t.Errorf("status of the lost denial %s = %q, want it to contain %q", what, rollout, says)
 		}
 	}
 
 	many := make([]*iapmeshv1.Denial, control.MaxHandIn+1)
-	wantKind(t, "too much", second(w.HandIn(t.Context(), w.firstNode.id(),
+	wantKind(t, "too much", errOf2(w.HandIn(t.Context(), w.firstNode.id(),
 		&iapmeshv1.HandInRequest{Denials: many})), fault.Invalid, fmt.Sprint(control.MaxHandIn))
 }
 
 // The two histories start with the same commits. Later changes that the mesh made to those records, such as
 // lifting a block, are deliberate and must not be undone.
-func TestOnlyWhatWasForgottenComesBack(t *testing.T) {
+func TestFindForgottenReturnsOnlyDivergedDenials(t *testing.T) {
 	t.Parallel()
 	at := time.Unix(1_700_000_000, 0).UTC()
 	block := func(user string, term, index uint64) store.Entry {

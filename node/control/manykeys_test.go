@@ -13,7 +13,7 @@ import (
 
 // An attacker who controls a node could announce so many session keys that one commit cannot revoke them
 // all.
-func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
+func TestNodeWithManySessionKeysIsRevokedImmediately(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	stolen, held := w.joined(w.boot, "stolen", "eu-west"), w.joined(w.boot, "held", "eu-west")
@@ -24,7 +24,7 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 			&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(key), Proof: sign(key, j.id())})
 		return err
 	}
-	verify := func(j *joiner) (keys int, announced bool) {
+	countValidKeys := func(j *joiner) (keys int, announced bool) {
 		for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
 			if k.Verifies() {
 				keys++
@@ -35,18 +35,18 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 	}
 
 	for _, j := range []*joiner{stolen, held} {
-		for n, _ := verify(j); n < keyring.MaxSessionKeys; n, _ = verify(j) {
+		for n, _ := countValidKeys(j); n < keyring.MaxSessionKeys; n, _ = countValidKeys(j) {
 			must.Do(t, announce(j))
 			w.eventually("the announced key is active", func() bool {
 				w.allNodesReport()
-				_, announced := verify(j)
+				_, announced := countValidKeys(j)
 				return !announced
 			})
 		}
 		wantKind(t, "one more", announce(j), fault.Exhausted, "valid session keys")
 	}
 
-	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "stolen"})))
 	_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "held", Reason: "odd"})
@@ -56,7 +56,7 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 		t.Fatalf("node states = %s and %s, want revoked and quarantined", w.node(stolen).State, w.node(held).State)
 	}
 	for _, j := range []*joiner{stolen, held} {
-		w.eventually("none of the node's session keys verifies", func() bool { n, _ := verify(j); return n == 0 })
+		w.eventually("none of the node's session keys verifies", func() bool { n, _ := countValidKeys(j); return n == 0 })
 	}
 
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
@@ -65,15 +65,15 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 }
 
 // The nodes that joined with one key can have more session keys than fit in one commit.
-func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
+func TestCascadeRevokesNodesWithManySessionKeys(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	for name, cascade := range map[keyring.NodeState]iapmeshv1.Cascade{
+	for wantState, cascade := range map[keyring.NodeState]iapmeshv1.Cascade{
 		keyring.NodeQuarantined: iapmeshv1.Cascade_CASCADE_QUARANTINE,
 		keyring.NodeRevoked:     iapmeshv1.Cascade_CASCADE_KILL,
 	} {
-		t.Run(string(name), func(t *testing.T) {
+		t.Run(string(wantState), func(t *testing.T) {
 			t.Parallel()
 			w := start(t)
 			key := w.issue(nil)
@@ -107,8 +107,8 @@ func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
 			must.Do(t, err)
 
 			for _, j := range under {
-				if got := w.node(j).State; got != name {
-					t.Errorf("state of node %s = %s, want %v", j.body.Name, got, name)
+				if got := w.node(j).State; got != wantState {
+					t.Errorf("state of node %s = %s, want %v", j.body.Name, got, wantState)
 				}
 			}
 			w.eventually("none of the nodes' session keys verifies", func() bool {

@@ -34,10 +34,10 @@ func appSecrets(prefix string, count int) map[string][]byte {
 	return values
 }
 
-func site(i int) string { return fmt.Sprintf("acme:certificates:ca:app-%03d:app-%03d", i, i) }
+func acmeSitePath(i int) string { return fmt.Sprintf("acme:certificates:ca:app-%03d:app-%03d", i, i) }
 
 // fill writes secrets directly to the store in a few commits, bypassing the limits.
-func (w *world) fill(group string, values map[string][]byte) {
+func (w *fixture) fill(group string, values map[string][]byte) {
 	w.t.Helper()
 	key := w.groupKey(w.firstNode, group)
 	var todo []store.Entry
@@ -54,14 +54,14 @@ func (w *world) fill(group string, values map[string][]byte) {
 }
 
 // commit writes directly to the store, bypassing the leader, and waits until the view includes the commit.
-func (w *world) commit(t store.Txn) {
+func (w *fixture) commit(t store.Txn) {
 	w.t.Helper()
 	at, err := w.engine.Store.Commit(w.t.Context(), t)
 	must.Do(w.t, err)
-	must.Do(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
+	must.Do(w.t, errOf2(w.source.WaitRevision(w.t.Context(), at)))
 }
 
-func (w *world) groupKey(j *joiner, group string) seal.GroupKey {
+func (w *fixture) groupKey(j *joiner, group string) seal.GroupKey {
 	w.t.Helper()
 	key, err := seal.OpenRecipientGroup(*w.view().Keyring.Groups[group], j.id(), j.sealing)
 	must.Do(w.t, err)
@@ -69,7 +69,7 @@ func (w *world) groupKey(j *joiner, group string) seal.GroupKey {
 }
 
 // wantReadable checks that a node can decrypt the given secrets of the proxies' group in the current view.
-func (w *world) wantReadable(when string, j *joiner, values map[string][]byte) {
+func (w *fixture) wantReadable(when string, j *joiner, values map[string][]byte) {
 	w.t.Helper()
 	v := w.view().Keyring
 	key, err := seal.OpenRecipientGroup(*v.Groups[keyring.GroupProxies], j.id(), j.sealing)
@@ -87,7 +87,7 @@ func (w *world) wantReadable(when string, j *joiner, values map[string][]byte) {
 }
 
 // openedBy counts the secrets that a group key can decrypt.
-func (w *world) openedBy(key seal.GroupKey) (count int) {
+func (w *fixture) openedBy(key seal.GroupKey) (count int) {
 	for _, s := range w.view().Keyring.Secrets {
 		if _, err := seal.OpenSecret(key, *s); err == nil {
 			count++
@@ -98,8 +98,8 @@ func (w *world) openedBy(key seal.GroupKey) (count int) {
 
 // holdReencryption fails the commits that re-encrypt secrets after a rotation of the proxies' group key,
 // until release is called.
-func (w *world) holdReencryption() (release func()) {
-	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+func (w *fixture) holdReencryption() (release func()) {
+	w.engine.setCommitHook(func(t store.Txn) (bool, error) {
 		puts := func(key string) bool {
 			return slices.ContainsFunc(t.Puts, func(e store.Entry) bool { return strings.HasPrefix(e.Key, key) })
 		}
@@ -109,45 +109,45 @@ func (w *world) holdReencryption() (release func()) {
 		}
 		return false, nil
 	})
-	return func() { w.engine.setSpoil(nil) }
+	return func() { w.engine.setCommitHook(nil) }
 }
 
-func (w *world) revokeNode(j *joiner) {
+func (w *fixture) revokeNode(j *joiner) {
 	w.t.Helper()
-	must.Do(w.t, second2(w.Provision.Revoke(w.t.Context(), "admin/ana",
+	must.Do(w.t, errorOf3(w.Provision.Revoke(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: j.id()})))
 }
 
-func (w *world) awaitNewKey(without *joiner) {
+func (w *fixture) awaitNewKey(without *joiner) {
 	w.t.Helper()
 	w.eventually("the proxies' group has a key that the removed node cannot decrypt", func() bool { return !w.opens(without, keyring.GroupProxies) })
 }
 
-func (w *world) awaitReencryption(group string) {
+func (w *fixture) awaitReencryption(group string) {
 	w.t.Helper()
 	w.eventually("the group's earlier keys are deleted",
 		func() bool { return len(w.view().Keyring.Groups[group].EarlierKeys) == 0 })
 }
 
 // joinedUpgraded is like joined, but the node supports all features.
-func (w *world) joinedUpgraded(name string, roles ...iapmeshv1.Role) *joiner {
+func (w *fixture) joinedUpgraded(name string, roles ...iapmeshv1.Role) *joiner {
 	w.t.Helper()
 	j := newJoiner(w.t, w.boot, name, "eu-west", roles...)
 	j.body.Features = feature.All().Names()
-	must.Do(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
-	must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+	must.Do(w.t, errOf2(w.Provision.Join(w.t.Context(), j.attempt())))
+	must.Do(w.t, errOf2(w.Provision.Confirm(w.t.Context(), j.id())))
 	return j
 }
 
-func (w *world) setSecret(name string, value []byte) error {
-	return second(w.Secrets.SetSecret(w.t.Context(), "admin/ana", name, value))
+func (w *fixture) setSecret(name string, value []byte) error {
+	return errOf2(w.Secrets.SetSecret(w.t.Context(), "admin/ana", name, value))
 }
 
 func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	w.runs(w.firstNode, feature.All().Names())
 	first, next, stays := w.joinedUpgraded("web-1"), w.joinedUpgraded("web-2"), w.joinedUpgraded("web-3")
@@ -186,7 +186,7 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 
 	stop()
 	var commits atomic.Int32
-	w.engine.setSpoil(func(store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(store.Txn) (bool, error) {
 		if commits.Add(1)%4 == 0 {
 			w.wantReadable("between two commits", late, values)
 		}
@@ -204,24 +204,24 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	}
 }
 
-func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
+func TestNewSecretIsNotEncryptedToRevokedNodesKey(t *testing.T) {
 	t.Parallel()
 	const proxies, controls = keyring.GroupProxies, keyring.GroupControl
 	for name, c := range map[string]struct {
 		group string
-		write func(*world) error
+		write func(*fixture) error
 	}{
-		"an administrator's": {proxies, func(w *world) error { return w.setSecret("new", []byte("x")) }},
-		"the key of a new CA": {controls, func(w *world) error {
-			return second2(w.Secrets.RotateAuthority(w.t.Context(), "admin/ana", false))
+		"an administrator's": {proxies, func(w *fixture) error { return w.setSecret("new", []byte("x")) }},
+		"the key of a new CA": {controls, func(w *fixture) error {
+			return errorOf3(w.Secrets.RotateAuthority(w.t.Context(), "admin/ana", false))
 		}},
-		"a restored one": {proxies, func(w *world) error {
+		"a restored one": {proxies, func(w *fixture) error {
 			w.fill(proxies, appSecrets("app-", 1))
 			saved := w.saved()
 			w.commit(store.Txn{Deletes: []string{state.SecretPath(proxies, keyring.UserSecret("app-0"))}})
-			return second2(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(saved)))
+			return errorOf3(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(saved)))
 		}},
-		"the key for SAML": {proxies, func(w *world) error {
+		"the key for SAML": {proxies, func(w *fixture) error {
 			v := *w.view()
 			v.Config = &resource.Configuration{
 				Providers: map[string]*resource.IdentityProvider{"okta": {SAML: resource.SAML{MetadataURL: "x"}}}}
@@ -230,7 +230,7 @@ func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			w := newWorld(t)
+			w := newFixture(t)
 			// The leader's periodic tasks do not rotate any key here, because they first wait ten ticks for another
 			// control node to report its clock.
 			w.configure(func(c *control.Config) { c.Tick = patience })
@@ -249,20 +249,20 @@ func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
 
 // A leader of release 0.2 erases a group's earlier keys when it adds a member, and it may stay the leader
 // for a long time.
-func TestCertificatesWithoutTheirEarlierKeyLeaveANodeReady(t *testing.T) {
+func TestUndecryptableCertificatesDoNotBlockReadiness(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	w.eventually("the first node can decrypt the proxies' group", func() bool { return w.opens(w.firstNode, keyring.GroupProxies) })
 
 	files := map[string][]byte{}
 	for i := range 150 {
-		files[site(i)+".crt"], files[site(i)+".key"] = []byte("certificate"), []byte("key")
+		files[acmeSitePath(i)+".crt"], files[acmeSitePath(i)+".key"] = []byte("certificate"), []byte("key")
 	}
 	w.fill(keyring.GroupProxies, files)
 
 	release := w.holdReencryption()
-	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	must.Do(t, errOf2(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	stop()
 	release()
 
@@ -273,11 +273,11 @@ func TestCertificatesWithoutTheirEarlierKeyLeaveANodeReady(t *testing.T) {
 
 	defer w.lead(w.Controller)()
 	w.eventually("the certificates that cannot be decrypted are deleted", func() bool {
-		return w.view().Keyring.Secrets[group.Name+"/"+site(149)+".key"] == nil
+		return w.view().Keyring.Secrets[group.Name+"/"+acmeSitePath(149)+".key"] == nil
 	})
 }
 
-func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
+func TestSecretsBeyondOneCommitRequireManySecretsFeature(t *testing.T) {
 	t.Parallel()
 	large := map[string][]byte{}
 	for i := range 8 {
@@ -307,7 +307,7 @@ func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
 }
 
 // Release 0.2 allows 64 secrets and 150 certificates, which is far more than fits in one commit.
-func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
+func TestRevocationWithManyCertificatesNeedsNoNewFeature(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	revoked := w.joined(w.boot, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
@@ -316,8 +316,8 @@ func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
 	users, files, notes := appSecrets("app-", secrets.FewSecrets), map[string][]byte{},
 		map[string][]byte{account: []byte("account")}
 	for i := range 150 {
-		files[site(i)+".crt"], files[site(i)+".key"] = make([]byte, 2700), make([]byte, 230)
-		notes[site(i)+".json"] = []byte("{}")
+		files[acmeSitePath(i)+".crt"], files[acmeSitePath(i)+".key"] = make([]byte, 2700), make([]byte, 230)
+		notes[acmeSitePath(i)+".json"] = []byte("{}")
 	}
 	w.fill(keyring.GroupProxies, users)
 	w.fill(keyring.GroupProxies, files)
@@ -326,9 +326,9 @@ func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
 	put := func(name string, size int) error {
 		return w.Secrets.PutACME(t.Context(), keyring.GroupProxies, name, make([]byte, size), false)
 	}
-	wantKind(t, "one more certificate", put(site(150)+".crt", 30<<10), fault.Exhausted, "Use wildcards")
-	files[site(0)+".crt"] = make([]byte, 30<<10)
-	must.Do(t, put(site(0)+".crt", 30<<10)) // renewing an existing certificate is allowed
+	wantKind(t, "one more certificate", put(acmeSitePath(150)+".crt", 30<<10), fault.Exhausted, "Use wildcards")
+	files[acmeSitePath(0)+".crt"] = make([]byte, 30<<10)
+	must.Do(t, put(acmeSitePath(0)+".crt", 30<<10)) // renewing an existing certificate is allowed
 
 	release := w.holdReencryption()
 	stolen := []seal.GroupKey{w.groupKey(revoked, keyring.GroupProxies), w.groupKey(revoked, keyring.GroupControl)}
@@ -362,7 +362,7 @@ func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
 	}
 }
 
-func TestAnUnreadableSecretHoldsBackNoRotation(t *testing.T) {
+func TestDamagedSecretDoesNotBlockRotation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	proxy := w.joined(w.boot, "web-1", "eu-west")
@@ -370,7 +370,7 @@ func TestAnUnreadableSecretHoldsBackNoRotation(t *testing.T) {
 	w.fill(keyring.GroupProxies, values)
 	stolen, whole := w.groupKey(proxy, keyring.GroupProxies), w.view().Keyring
 
-	for _, name := range []string{keyring.UserSecret("a-damaged"), site(0) + ".crt"} {
+	for _, name := range []string{keyring.UserSecret("a-damaged"), acmeSitePath(0) + ".crt"} {
 		w.commit(store.Txn{Puts: []store.Entry{state.PutSecret(&keyring.Secret{RecipientGroup: keyring.GroupProxies,
 			Name: name, Version: stolen.Version(), Ciphertext: make([]byte, 80)})}})
 	}
@@ -381,7 +381,7 @@ func TestAnUnreadableSecretHoldsBackNoRotation(t *testing.T) {
 	w.revokeNode(proxy)
 	w.awaitNewKey(proxy)
 	w.wantReadable("beside a damaged one", w.firstNode, values)
-	if w.openedBy(stolen) > 0 || w.view().Keyring.Secrets[keyring.GroupProxies+"/"+site(0)+".crt"] != nil {
+	if w.openedBy(stolen) > 0 || w.view().Keyring.Secrets[keyring.GroupProxies+"/"+acmeSitePath(0)+".crt"] != nil {
 		t.Error("the old key still decrypts a secret, or the damaged certificate was not deleted")
 	}
 
@@ -389,14 +389,14 @@ func TestAnUnreadableSecretHoldsBackNoRotation(t *testing.T) {
 	w.awaitReencryption(keyring.GroupProxies)
 }
 
-func TestASnapshotFromTheMiddleOfARotationRestoresAllSecrets(t *testing.T) {
+func TestSnapshotTakenDuringRotationRestoresAllSecrets(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	values := appSecrets("app-", 250)
 	w.fill(keyring.GroupProxies, values)
 
 	release := w.holdReencryption()
-	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	must.Do(t, errOf2(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	saved := w.saved()
 	release()
 	w.awaitReencryption(keyring.GroupProxies)
@@ -414,12 +414,12 @@ func TestASnapshotFromTheMiddleOfARotationRestoresAllSecrets(t *testing.T) {
 	must.Do(t, w.view().Keyring.Closed())
 
 	w.runs(w.firstNode, feature.All().Names())
-	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.wantReadable("after the restore", w.firstNode, values)
 	w.wantInUse(feature.ManySecrets)
 }
 
-func TestSecretsHaveALimitOfBytes(t *testing.T) {
+func TestSecretsAreLimitedInTotalSize(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -434,6 +434,6 @@ func TestSecretsHaveALimitOfBytes(t *testing.T) {
 
 	// User secrets do not use up the space for certificates. The rotation must also respect the size limit of
 	// a commit.
-	must.Do(t, w.Secrets.PutACME(t.Context(), keyring.GroupProxies, site(0)+".crt", make([]byte, 3000), false))
-	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	must.Do(t, w.Secrets.PutACME(t.Context(), keyring.GroupProxies, acmeSitePath(0)+".crt", make([]byte, 3000), false))
+	must.Do(t, errOf2(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 }

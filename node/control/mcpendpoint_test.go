@@ -16,12 +16,12 @@ import (
 
 const searchOnly = "allow: [{anyone: true, tools: [search]}]"
 
-func (w *world) mcpRoute(fields string) *iapmeshv1.ApplyRequest {
+func (w *fixture) mcpRoute(fields string) *iapmeshv1.ApplyRequest {
 	return apply(w.t, `{kind: Route, name: t, hosts: [t.example.com], upstreams: [{url: "http://app.invalid"}], `+
 		"mcp: {}, "+fields+"}")
 }
 
-func (w *world) opensPath(path string) bool {
+func (w *fixture) opensPath(path string) bool {
 	return w.view().Config.Policy.Decide(&policy.Request{Anonymous: true, Route: "t", Method: "POST", Path: path,
 		Host: "t.example.com", Region: "eu-west", SourceIP: netip.MustParseAddr("192.0.2.1"),
 		Now: w.clock.now()}).Allow
@@ -60,7 +60,7 @@ func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
 		t.Error("the MCPEndpoints feature is in use after editing a stored route, which would prevent a rollback")
 	}
 
-	must.Do(t, second(w.Delete(t.Context(), "admin/ana", ref)))
+	must.Do(t, errOf2(w.Delete(t.Context(), "admin/ana", ref)))
 	applyAndEdit(false, "only at / and /mcp")
 	if !slices.Contains(w.view().FeaturesInUse(), feature.MCPEndpoints) {
 		t.Error("the MCPEndpoints feature is not in use, so an older node that opens all paths could still join")
@@ -71,7 +71,7 @@ func TestNewToolRuleWithoutPathWaitsForOlderNodes(t *testing.T) {
 	t.Parallel()
 	w, needed := startRegions(t), []string{feature.MCPEndpoints}
 	w.runs(w.joined(w.issue(nil), "px", "eu-west"), feature.Missing(feature.All().Names(), needed))
-	try := func(fields string) error { return second(w.Apply(t.Context(), "admin/ana", w.mcpRoute(fields))) }
+	try := func(fields string) error { return errOf2(w.Apply(t.Context(), "admin/ana", w.mcpRoute(fields))) }
 
 	must.Do(t, try("allow: [{anyone: true}]"))
 	w.wantOutdated("apply", try(searchOnly), feature.Text(needed), "px")

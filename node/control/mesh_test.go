@@ -25,7 +25,7 @@ import (
 
 // server returns a MeshService that identifies its caller with the given function. Its quorum checks return
 // round.
-func (w *world) server(caller func() (string, error), round error) *control.MeshServer {
+func (w *fixture) server(caller func() (string, error), round error) *control.MeshServer {
 	return &control.MeshServer{
 		Controller: w.Controller, Caller: func(context.Context) (string, error) { return caller() },
 		QuorumRound: func(context.Context) error { return round },
@@ -34,7 +34,7 @@ func (w *world) server(caller func() (string, error), round error) *control.Mesh
 	}
 }
 
-func as(j *joiner) func() (string, error) { return func() (string, error) { return j.id(), nil } }
+func callerIs(j *joiner) func() (string, error) { return func() (string, error) { return j.id(), nil } }
 
 func relay(a provision.JoinAttempt) *iapmeshv1.RelayJoinRequest {
 	return &iapmeshv1.RelayJoinRequest{Join: a.Request, ExportedKeyingMaterial: a.EKM[:],
@@ -43,10 +43,10 @@ func relay(a provision.JoinAttempt) *iapmeshv1.RelayJoinRequest {
 
 // An identity provider retries unanswered requests, so a request that causes a panic must not crash one
 // leader after another.
-func TestALeaderSurvivesWhatProvidersSend(t *testing.T) {
+func TestLeaderRecoversFromProviderHandlerPanic(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	server := w.server(as(w.joined(w.boot, "web-1", "eu-west")), nil)
+	server := w.server(callerIs(w.joined(w.boot, "web-1", "eu-west")), nil)
 	server.Providers = http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic("a defect") })
 	resp, err := server.ServeProvider(t.Context(), &iapmeshv1.ServeProviderRequest{Method: "POST", Uri: "/okta/events"})
 	if err != nil || resp.Status != http.StatusInternalServerError {
@@ -60,7 +60,7 @@ func TestOnlyControlNodesRelayJoins(t *testing.T) {
 	proxy := w.joined(w.boot, "web-1", "eu-west")
 	j := newJoiner(t, w.boot, "web-2", "eu-west")
 
-	_, err := w.server(as(proxy), nil).RelayJoin(t.Context(), relay(j.attempt()))
+	_, err := w.server(callerIs(proxy), nil).RelayJoin(t.Context(), relay(j.attempt()))
 	wantKind(t, "by a proxy", err, fault.Denied, "not a control node")
 
 	stranger := errors.New("who are you")
@@ -77,22 +77,22 @@ func TestOnlyControlNodesRelayJoins(t *testing.T) {
 	} {
 		r := relay(j.attempt())
 		change(r)
-		_, err := w.server(as(w.firstNode), nil).RelayJoin(t.Context(), r)
+		_, err := w.server(callerIs(w.firstNode), nil).RelayJoin(t.Context(), r)
 		wantKind(t, what, err, fault.Invalid, "expected a source address")
 	}
 
-	_, err = w.server(as(w.firstNode), nil).RelayJoin(t.Context(),
+	_, err = w.server(callerIs(w.firstNode), nil).RelayJoin(t.Context(),
 		&iapmeshv1.RelayJoinRequest{SourceAddress: "192.0.2.7", ExportedKeyingMaterial: make([]byte, 32)})
 	wantKind(t, "no request in it", err, fault.Unauthenticated, "")
 
-	if answer, err := w.server(as(w.firstNode), nil).RelayJoin(t.Context(), relay(j.attempt())); err != nil ||
+	if answer, err := w.server(callerIs(w.firstNode), nil).RelayJoin(t.Context(), relay(j.attempt())); err != nil ||
 		answer.NodeId != j.id() {
 		t.Errorf("RelayJoin by a control node = %v, %v; want the ID of the joining node", answer, err)
 	}
 }
 
 // reportStream is a fake Report stream from a node to the leader.
-type reports struct {
+type reportStream struct {
 	grpc.ServerStream
 	ctx     context.Context
 	in      []*iapmeshv1.ReportRequest
@@ -100,16 +100,16 @@ type reports struct {
 	trailer metadata.MD
 }
 
-func (r *reports) Context() context.Context { return r.ctx }
+func (r *reportStream) Context() context.Context { return r.ctx }
 
-func (r *reports) SetTrailer(md metadata.MD) { r.trailer = metadata.Join(r.trailer, md) }
+func (r *reportStream) SetTrailer(md metadata.MD) { r.trailer = metadata.Join(r.trailer, md) }
 
-func (r *reports) Send(m *iapmeshv1.ReportResponse) error {
+func (r *reportStream) Send(m *iapmeshv1.ReportResponse) error {
 	r.out = append(r.out, m)
 	return nil
 }
 
-func (r *reports) Recv() (*iapmeshv1.ReportRequest, error) {
+func (r *reportStream) Recv() (*iapmeshv1.ReportRequest, error) {
 	if len(r.in) == 0 {
 		return nil, io.EOF
 	}
@@ -118,18 +118,18 @@ func (r *reports) Recv() (*iapmeshv1.ReportRequest, error) {
 	return m, nil
 }
 
-func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
+func TestOnlyLeaderAcceptsReports(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.eventually("the first view is loaded", func() bool { return w.view() != nil })
-	report := func() *reports {
-		return &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Nonce: 7,
+	report := func() *reportStream {
+		return &reportStream{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Nonce: 7,
 			Report: &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision)}}}}
 	}
 
 	s := report()
 	err := control.PointStreamToLeader(nil, s, nil,
-		func(any, grpc.ServerStream) error { return w.server(as(w.firstNode), nil).Report(s) })
+		func(any, grpc.ServerStream) error { return w.server(callerIs(w.firstNode), nil).Report(s) })
 	wantKind(t, "to a node that does not lead", err, fault.Unavailable, "n-other")
 	if got := s.trailer.Get(peer.LeaderTrailer); len(got) != 1 || got[0] != "n-other 127.0.0.1:2" {
 		t.Errorf("leader trailer = %v, want [n-other 127.0.0.1:2]", got)
@@ -137,31 +137,31 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 
 	w.start()
 	s = report()
-	must.Do(t, w.server(as(w.firstNode), nil).Report(s))
+	must.Do(t, w.server(callerIs(w.firstNode), nil).Report(s))
 	if len(s.out) != 1 || s.out[0].Pong.Nonce != 7 || s.out[0].Pong.Stale ||
 		s.out[0].Pong.LeaderId != w.firstNode.id() || !w.Reports.Live(w.firstNode.id()) {
 		t.Errorf("responses = %v, want one fresh pong from the leader with nonce 7, and the node marked live", s.out)
 	}
 
 	s = report()
-	must.Do(t, w.server(as(w.firstNode), errors.New("no quorum")).Report(s))
+	must.Do(t, w.server(callerIs(w.firstNode), errors.New("no quorum")).Report(s))
 	if len(s.out) != 1 || !s.out[0].Pong.Stale {
 		t.Errorf("responses without a quorum = %v, want one stale pong", s.out)
 	}
 
-	s = &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{}}}
-	wantKind(t, "nothing in it", w.server(as(w.firstNode), nil).Report(s), fault.Invalid, "empty")
+	s = &reportStream{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{}}}
+	wantKind(t, "nothing in it", w.server(callerIs(w.firstNode), nil).Report(s), fault.Invalid, "empty")
 
 	s = report()
 	s.in[0].Report.Version = strings.Repeat("v", 1000)
-	must.Do(t, w.server(as(w.firstNode), nil).Report(s))
+	must.Do(t, w.server(callerIs(w.firstNode), nil).Report(s))
 	if heard, _ := w.Reports.Get(w.firstNode.id()); len(heard.Version) > 100 {
 		t.Errorf("stored version has %d bytes, want at most 100", len(heard.Version))
 	}
 
 	s = report()
 	s.in[0].Report.Version = strings.Repeat("v", 100_000)
-	wantKind(t, "a large report", w.server(as(w.firstNode), nil).Report(s), fault.Invalid, "at most")
+	wantKind(t, "a large report", w.server(callerIs(w.firstNode), nil).Report(s), fault.Invalid, "at most")
 
 	// The stream ends when its node is revoked.
 	calls := 0
@@ -179,7 +179,7 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 	}
 }
 
-func TestAnAdministratorRenewsHisOwn(t *testing.T) {
+func TestAdminRenewsOnlyOwnUnexpiredCertificate(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := newKey(t)
@@ -199,7 +199,7 @@ func TestAnAdministratorRenewsHisOwn(t *testing.T) {
 	wantKind(t, "for a new key", err, fault.NotFound, "administrator")
 
 	w.clock.advance(keyring.AdminLife / 2)
-	must.Do(t, second(w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/bob"),
+	must.Do(t, errOf2(w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/bob"),
 		&iapmeshv1.RenewAdminRequest{Csr: csr})))
 	if got := w.view().Keyring.Admins[admin.ID].ExpiresAt; !got.Equal(w.clock.now().Add(keyring.AdminLife)) {
 		t.Errorf("expiry after the renewal = %v, want AdminLife from now", got)

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestNodeReportsAMissingCommit(t *testing.T) {
+func TestReportedMissingCommitRaisesWarningOnce(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	proxy := w.joined(w.boot, "px", "eu-west", iapmeshv1.Role_ROLE_PROXY).id()
@@ -36,7 +36,7 @@ func TestNodeReportsAMissingCommit(t *testing.T) {
 		t.Fatal("the warning or the audit record is missing for a revision that the leader does not have")
 	}
 
-	must.Do(t, second(w.SettleLostCommits(t.Context(), nil)))
+	must.Do(t, errOf2(w.SettleLostCommits(t.Context(), nil)))
 	if got := w.auditLog.with(audit.KindAdmin, "action", "history.settle"); len(got) != 1 || got[0].Detail["after"] != "" {
 		t.Errorf("history.settle audit records = %+v, want one without \"after\", so that later leaders keep searching",
 			got)

@@ -20,7 +20,7 @@ import (
 )
 
 // rotate rotates a key and returns the ID of its successor.
-func (w *world) rotate(id string) string {
+func (w *fixture) rotate(id string) string {
 	w.t.Helper()
 	secret, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(w.t, err)
@@ -30,26 +30,26 @@ func (w *world) rotate(id string) string {
 	return secret.ID()
 }
 
-func (w *world) revokeKey(id string, cascade iapmeshv1.Cascade) {
+func (w *fixture) revokeKey(id string, cascade iapmeshv1.Cascade) {
 	w.t.Helper()
 	_, _, _, err := w.Provision.RevokeKey(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: id, Cascade: cascade, Reason: "leaked"})
 	must.Do(w.t, err)
 }
 
-func (w *world) rebind(j *joiner, key string) error {
+func (w *fixture) rebind(j *joiner, key string) error {
 	_, err := w.Provision.RebindNode(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.RebindNodeRequest{Node: j.id(), Key: key, Reason: "examined"})
 	return err
 }
 
 // awaitBound waits until a node is bound to a key.
-func (w *world) awaitBound(j *joiner, key string) {
+func (w *fixture) awaitBound(j *joiner, key string) {
 	w.t.Helper()
 	w.eventually("binding to key "+key, func() bool { return w.node(j).BoundKey == key })
 }
 
-func TestNodesFollowARotation(t *testing.T) {
+func TestNodesAreReboundToSuccessorKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	first := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 2 })
@@ -105,7 +105,7 @@ func TestMaxActiveHoldsAcrossARotation(t *testing.T) {
 	}
 }
 
-func TestOnlyAnAdministratorBindsNodesOfARevokedKey(t *testing.T) {
+func TestAdminCanRebindNodesOfRevokedKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	bad := w.issue(nil)
@@ -190,9 +190,9 @@ func TestQuarantineAndRelease(t *testing.T) {
 	wantKind(t, "release beside one of the same name", err, fault.Conflict, `name "b"`)
 
 	for what, err := range map[string]error{
-		"quarantine": second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
+		"quarantine": errOf2(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.QuarantineNodeRequest{Node: "founder", Reason: "odd"})),
-		"remove": second(w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
+		"remove": errOf2(w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.RemoveNodeRequest{Node: "founder"})),
 	} {
 		wantKind(t, what+" the leader", err, fault.Denied, "leads")
@@ -201,7 +201,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 
 func errOf[A, B any](_ A, _ B, err error) error { return err }
 
-func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
+func TestSilentNodeFreesSlotButItsTokensStayValid(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
@@ -247,7 +247,7 @@ func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
 	}
 }
 
-func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
+func TestManyReturningExpiredNodesRaiseWarning(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(nil)
@@ -262,7 +262,7 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 
 	renew := func(j *joiner) {
 		t.Helper()
-		must.Do(t, second(w.Provision.Renew(t.Context(), j.id(), j.body.Csr)))
+		must.Do(t, errOf2(w.Provision.Renew(t.Context(), j.id(), j.body.Csr)))
 	}
 	warned := func() bool {
 		status, err := w.Status(t.Context())
@@ -274,26 +274,26 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 	}
 
 	// Before its certificate is renewed, a node gets no state and writes no entries.
-	_, err := w.server(as(away[0]), nil).AnnounceSigningKey(t.Context(), &iapmeshv1.AnnounceSigningKeyRequest{})
+	_, err := w.server(callerIs(away[0]), nil).AnnounceSigningKey(t.Context(), &iapmeshv1.AnnounceSigningKeyRequest{})
 	wantKind(t, "an expired node announces", err, fault.Denied, "has expired")
-	_, err = w.server(as(away[0]), nil).EndSession(t.Context(),
+	_, err = w.server(callerIs(away[0]), nil).EndSession(t.Context(),
 		&iapmeshv1.EndSessionRequest{SessionId: "4f1c0000"})
 	wantKind(t, "an expired node ends a session", err, fault.Denied, "has expired")
 
 	// The response to a report tells the node that it has expired, because its own view may not show that.
-	told := func(j *joiner) bool {
-		s := &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
-		must.Do(t, w.server(as(j), nil).Report(s))
+	toldExpired := func(j *joiner) bool {
+		s := &reportStream{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
+		must.Do(t, w.server(callerIs(j), nil).Report(s))
 		return s.out[0].Expired
 	}
-	if !told(away[0]) {
+	if !toldExpired(away[0]) {
 		t.Error("the answer to an expired node's report does not say that it has expired")
 	}
 
 	for _, j := range away[:20] {
 		renew(j)
 	}
-	if told(away[0]) {
+	if toldExpired(away[0]) {
 		t.Error("the answer to a returned node's report says that it has expired")
 	}
 	if warned() {
@@ -315,7 +315,7 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 
 // A node with a route selector can decrypt and sign only for its own region and selector, which limits the
 // damage if its disk is stolen.
-func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
+func TestNodeWithRouteSelectorDecryptsOnlyOwnGroup(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	narrow := w.joined(w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.RouteSelector = "tag:team=web" }),

@@ -25,12 +25,12 @@ import (
 // caller is a node that calls the leader over the join protocol.
 type caller struct {
 	*joiner
-	w           *world
+	w           *fixture
 	certificate []byte
 }
 
 // lostNode joins a proxy, and deletes its record.
-func (w *world) lostNode(name string) caller {
+func (w *fixture) lostNode(name string) caller {
 	w.t.Helper()
 	j := newJoiner(w.t, w.boot, name, "eu-west")
 	resp, err := w.Provision.Join(w.t.Context(), j.attempt())
@@ -59,16 +59,16 @@ func (c caller) report(offset uint32, last bool, denials ...keyring.Denial) erro
 	must.Do(c.t, err)
 	signature, err := keyring.SignDenialReport(c.node, ekm, body)
 	must.Do(c.t, err)
-	return second(c.w.Restores.ReportDenials(c.t.Context(),
+	return errOf2(c.w.Restores.ReportDenials(c.t.Context(),
 		&iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature}, ekm))
 }
 
-func (w *world) blockOf(user string) keyring.Denial {
+func (w *fixture) blockOf(user string) keyring.Denial {
 	return keyring.Denial{Kind: keyring.DenySubject, Value: user, Block: true, At: w.clock.now()}
 }
 
 // wantOnlyShown checks that a block is not in force, and that `get restore` lists it as a problem.
-func (w *world) wantOnlyShown(user string) {
+func (w *fixture) wantOnlyShown(user string) {
 	w.t.Helper()
 	problems := strings.Join(w.Restores.Restoration(w.view()).Problems, "\n")
 	if blocked := w.view().Keyring.Blocked(user) != nil; blocked || !strings.Contains(problems, user) {
@@ -77,7 +77,7 @@ func (w *world) wantOnlyShown(user string) {
 	}
 }
 
-func TestUnknownNodeIsNamedUntilItStops(t *testing.T) {
+func TestUnknownNodeIsReportedUntilItStops(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	young := w.lostNode("young")
@@ -109,15 +109,15 @@ func TestUnknownNodeIsNamedUntilItStops(t *testing.T) {
 }
 
 // noQuorum is the engine of a leader that has been deposed and does not know it yet.
-type noQuorum struct{ *watched }
+type noQuorum struct{ *hookedStore }
 
 func (noQuorum) Sync(context.Context) (store.Revision, error) {
 	return store.Revision{}, fault.New(fault.Unavailable, "no quorum")
 }
 
-func TestLeaderWithoutQuorumStopsNoUnknownNode(t *testing.T) {
+func TestLeaderWithoutQuorumDoesNotStopUnknownNode(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.configure(func(c *control.Config) { c.Store = noQuorum{w.engine} })
 	w.start()
 
@@ -126,7 +126,7 @@ func TestLeaderWithoutQuorumStopsNoUnknownNode(t *testing.T) {
 	}
 }
 
-func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
+func TestDenialsFromNodeNewerThanSnapshotAreAppliedOrListed(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	old, young := w.joined(w.boot, "old", "eu-west"), w.lostNode("young")
@@ -134,7 +134,7 @@ func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
 	must.Do(t, err)
 	digest := func() []byte { return w.Restores.Restoration(w.view()).ListDigest }
 	confirm := func(digest []byte) error {
-		return second(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, nil, false))
+		return errOf2(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, nil, false))
 	}
 	before := digest()
 
@@ -184,7 +184,7 @@ func TestHoldOfEarlierRestoreIsNotShownAsRevocation(t *testing.T) {
 	}
 }
 
-func TestUnverifiedReportsAreOnlyShown(t *testing.T) {
+func TestUnverifiedDenialReportsAreListedButNotApplied(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	old, revoked := caller{w.joined(w.boot, "old", "eu-west"), w, nil}, w.lostNode("revoked")
@@ -233,7 +233,7 @@ func TestRejoinRecordsOnlyProvedFormerIdentity(t *testing.T) {
 		j := newJoiner(t, own, name, "eu-west")
 		j.body.FormerRecord = &iapmeshv1.Node{PublicKey: public(tc.former), ProvisioningKey: tc.key}
 		j.body.FormerSignature = ed25519.Sign(tc.signer, keyring.RejoinMessage(j.id()))
-		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, errOf2(w.Provision.Join(t.Context(), j.attempt())))
 
 		var got keyring.NodeState
 		if n := w.view().Keyring.Node(keyring.NodeID(public(tc.former))); n != nil {

@@ -30,17 +30,17 @@ const (
 
 // interrupt runs call so that its first commit under prefix succeeds but is reported as failed, which stops
 // the call there.
-func (w *world) interrupt(prefix string, call func() error) {
+func (w *fixture) interrupt(prefix string, call func() error) {
 	w.t.Helper()
 	var hit atomic.Bool
-	w.engine.setSpoil(func(c store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(c store.Txn) (bool, error) {
 		matches := slices.ContainsFunc(c.Puts, func(e store.Entry) bool { return strings.HasPrefix(e.Key, prefix) })
 		if matches && hit.CompareAndSwap(false, true) {
 			return true, fmt.Errorf("%w: the caller has gone", store.ErrInDoubt)
 		}
 		return false, nil
 	})
-	defer w.engine.setSpoil(nil)
+	defer w.engine.setCommitHook(nil)
 
 	if call() == nil {
 		w.t.Fatal("the interrupted call returned nil, want an error")
@@ -48,36 +48,36 @@ func (w *world) interrupt(prefix string, call func() error) {
 	must.Do(w.t, w.CatchUp(w.t.Context()))
 }
 
-func (w *world) operations() []store.Entry {
+func (w *fixture) operations() []store.Entry {
 	w.t.Helper()
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixOperation)
 	must.Do(w.t, err)
 	return entries
 }
 
-func (w *world) unfinished() []*iapmeshv1.Warning {
+func (w *fixture) unfinishedWarnings() []*iapmeshv1.Warning {
 	return slices.DeleteFunc(w.Warnings(w.t.Context(), w.view()),
 		func(a *iapmeshv1.Warning) bool { return a.Kind != iapmeshv1.WarningKind_WARNING_KIND_UNFINISHED })
 }
 
-func (w *world) wantFinished() {
+func (w *fixture) wantFinished() {
 	w.t.Helper()
-	if ops, warnings := w.operations(), w.unfinished(); len(ops)+len(warnings) > 0 {
+	if ops, warnings := w.operations(), w.unfinishedWarnings(); len(ops)+len(warnings) > 0 {
 		w.t.Errorf("%d operations are still pending, with the warnings %v; want none", len(ops), warnings)
 	}
 }
 
-func (w *world) wantUnfinished(command, text string) {
+func (w *fixture) wantUnfinished(command, text string) {
 	w.t.Helper()
-	if got := w.unfinished(); len(got) != 1 || got[0].Command != command || !strings.Contains(got[0].Text, text) {
+	if got := w.unfinishedWarnings(); len(got) != 1 || got[0].Command != command || !strings.Contains(got[0].Text, text) {
 		w.t.Fatalf("the warnings are %v, want one with %q and the command %q", got, text, command)
 	}
 }
 
 // failOver replaces the controller with a new one, which has only the stored state.
-func (w *crowd) failOver() { w.failOverTo(func(*control.Config) {}) }
+func (w *largeMesh) failOver() { w.failOverTo(func(*control.Config) {}) }
 
-func (w *crowd) failOverTo(change func(*control.Config)) {
+func (w *largeMesh) failOverTo(change func(*control.Config)) {
 	term, _ := w.Leading()
 	w.configure(change)
 	w.Lead(term, func() {})
@@ -87,13 +87,13 @@ func (w *crowd) failOverTo(change func(*control.Config)) {
 // fleet is a mesh of 50 nodes under one key. Every fifth node is an aggregator and therefore has no session
 // key. The leader's tasks run only when the test triggers them.
 type fleet struct {
-	*crowd
+	*largeMesh
 	keyID string
 }
 
 func newFleet(t *testing.T) *fleet {
 	t.Helper()
-	w := &fleet{crowd: newCrowd(t, 40, 1)}
+	w := &fleet{largeMesh: newLargeMesh(t, 40, 1)}
 	w.keyID = w.issue(nil).ID()
 
 	var puts []store.Entry
@@ -114,12 +114,12 @@ func newFleet(t *testing.T) *fleet {
 }
 
 func (w *fleet) revoke(ctx context.Context, c iapmeshv1.Cascade) error {
-	return fourth(w.Provision.RevokeKey(ctx, "admin/ana",
+	return errOf4(w.Provision.RevokeKey(ctx, "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.keyID, Cascade: c, Reason: "leaked"}))
 }
 
 // beginCascade starts a cascade and interrupts it after its first commit.
-func (w *fleet) begin(ctx context.Context, c iapmeshv1.Cascade) {
+func (w *fleet) beginCascade(ctx context.Context, c iapmeshv1.Cascade) {
 	w.t.Helper()
 	w.interrupt(state.PrefixOperation, func() error { return w.revoke(ctx, c) })
 	if left := len(w.trusted()); left != 30 {
@@ -133,7 +133,7 @@ func (w *fleet) begin(ctx context.Context, c iapmeshv1.Cascade) {
 func (w *fleet) forgetOperations() {
 	w.t.Helper()
 	for _, e := range w.operations() {
-		must.Do(w.t, second(w.engine.Commit(w.t.Context(), store.Txn{Deletes: []string{e.Key}})))
+		must.Do(w.t, errOf2(w.engine.Commit(w.t.Context(), store.Txn{Deletes: []string{e.Key}})))
 	}
 }
 
@@ -170,15 +170,15 @@ func (w *fleet) releaseSome() (released []string) {
 	}
 
 	for _, id := range released {
-		must.Do(w.t, second(w.Provision.QuarantineNode(w.t.Context(), &iapmeshv1.QuarantineNodeRequest{Node: id})))
-		must.Do(w.t, second(w.Provision.ReleaseNode(w.t.Context(), &iapmeshv1.ReleaseNodeRequest{Node: id})))
+		must.Do(w.t, errOf2(w.Provision.QuarantineNode(w.t.Context(), &iapmeshv1.QuarantineNodeRequest{Node: id})))
+		must.Do(w.t, errOf2(w.Provision.ReleaseNode(w.t.Context(), &iapmeshv1.ReleaseNodeRequest{Node: id})))
 	}
 	w.clock.advance(time.Second)
 	return released
 }
 
 // edit changes the record of a node.
-func (w *world) edit(id string, change func(*keyring.Node)) {
+func (w *fixture) edit(id string, change func(*keyring.Node)) {
 	n := *w.view().Keyring.Nodes[id]
 	change(&n)
 	w.write(state.PutNode(&n))
@@ -191,8 +191,8 @@ func TestNextLeaderFinishesCascadeAndSkipsReleasedNodes(t *testing.T) {
 			t.Parallel()
 			w := newFleet(t)
 			features := w.view().FeaturesInUse()
-			w.begin(t.Context(), cascade)
-			if got := w.unfinished(); len(got) > 0 {
+			w.beginCascade(t.Context(), cascade)
+			if got := w.unfinishedWarnings(); len(got) > 0 {
 				t.Errorf("warnings during a cascade that is making progress = %v, want none", got)
 			}
 			released := w.releaseSome()
@@ -227,7 +227,7 @@ func TestNextLeaderFinishesCascadeAndSkipsReleasedNodes(t *testing.T) {
 }
 
 // A commit is limited in the number of records that it reads, as well as in the number that it writes.
-func TestCascadeStopsNodesWithManyEndedSessionKeys(t *testing.T) {
+func TestCascadeRevokesNodesWithManyRevokedSessionKeys(t *testing.T) {
 	t.Parallel()
 	for _, cascade := range []iapmeshv1.Cascade{cascadeKill, cascadeQuarantine} {
 		t.Run(cascade.String(), func(t *testing.T) {
@@ -272,7 +272,7 @@ func TestCascadeStopsNodesThatChangedStateWithoutRelease(t *testing.T) {
 	for _, j := range w.proxies {
 		w.edit(j.id(), func(n *keyring.Node) { n.State = keyring.NodeEnrolled })
 	}
-	w.begin(t.Context(), cascadeQuarantine)
+	w.beginCascade(t.Context(), cascadeQuarantine)
 	for i, id := range w.trusted() {
 		w.edit(id, func(n *keyring.Node) {
 			n.State, n.StateSince = keyring.NodeActive, w.clock.now()
@@ -289,7 +289,7 @@ func TestCascadeStopsNodesThatChangedStateWithoutRelease(t *testing.T) {
 func TestRepeatedRevocationJoinsOnlyAnUnfinishedCascade(t *testing.T) {
 	t.Parallel()
 	w := newFleet(t)
-	w.begin(t.Context(), cascadeQuarantine)
+	w.beginCascade(t.Context(), cascadeQuarantine)
 	released := w.releaseSome()
 
 	must.Do(t, w.revoke(t.Context(), cascadeQuarantine))
@@ -306,10 +306,10 @@ func TestRetryOfFinishedCascadeChangesNothing(t *testing.T) {
 	attempt := func() context.Context {
 		call := must.Get(receipt.New(receipt.Request{ID: "0123456789abcdef", Caller: "admin/ana",
 			Method: iapmeshv1.KeyService_RevokeKey_FullMethodName}))
-		must.Do(t, second(call.Load(t.Context(), w.engine)))
+		must.Do(t, errOf2(call.Load(t.Context(), w.engine)))
 		return receipt.WithCall(t.Context(), call)
 	}
-	w.begin(attempt(), cascadeQuarantine)
+	w.beginCascade(attempt(), cascadeQuarantine)
 	w.round(true)
 	released := w.releaseSome()
 
@@ -317,10 +317,10 @@ func TestRetryOfFinishedCascadeChangesNothing(t *testing.T) {
 	w.wantTrusted(released...)
 }
 
-func TestCascadeIsStuckOnTheLeaderUntilItMoves(t *testing.T) {
+func TestCascadeDoesNotRevokeCurrentLeader(t *testing.T) {
 	t.Parallel()
 	w := newFleet(t)
-	w.begin(t.Context(), cascadeKill)
+	w.beginCascade(t.Context(), cascadeKill)
 
 	// After a failover, the leader can be one of the nodes that the cascade has not reached.
 	leader := w.firstNode.id()
@@ -344,7 +344,7 @@ func TestCascadeIsStuckOnTheLeaderUntilItMoves(t *testing.T) {
 
 // fixedVoters is a Raft configuration whose server list the leader cannot change.
 type fixedVoters struct {
-	*electorate
+	*fakeVoters
 	servers []rollout.Voter
 }
 
@@ -353,12 +353,12 @@ func (e *fixedVoters) Servers(context.Context) ([]rollout.Voter, error) { return
 func TestCascadeIsStuckWhileQuorumNeedsItsNode(t *testing.T) {
 	t.Parallel()
 	w := newFleet(t)
-	w.begin(t.Context(), cascadeKill)
+	w.beginCascade(t.Context(), cascadeKill)
 
 	// The cascade has yet to reach one of three voters, and another voter is lost.
 	needed := w.trusted()[0]
 	w.edit(needed, func(n *keyring.Node) { n.Roles = []keyring.Role{keyring.RoleControl} })
-	voters := &fixedVoters{&electorate{members: map[string]rollout.Voter{}},
+	voters := &fixedVoters{&fakeVoters{members: map[string]rollout.Voter{}},
 		[]rollout.Voter{{ID: w.firstNode.id(), Voter: true}, {ID: needed, Voter: true}, {ID: "n-lost", Voter: true}}}
 	w.failOverTo(func(c *control.Config) { c.Voters = voters })
 	wantKind(t, "the leader's task", w.Provision.FinishOperations(t.Context(), w.view()), fault.Denied, "quorum")
@@ -382,7 +382,7 @@ func TestCascadeOfOlderReleaseIsReportedAndCompleted(t *testing.T) {
 			w.clock.advance(time.Second)
 			w.releaseSome() // releases from before the cascade do not exempt a node
 
-			w.begin(t.Context(), cascade)
+			w.beginCascade(t.Context(), cascade)
 			w.forgetOperations()
 			released := w.releaseSome()
 			before := w.trusted()
@@ -407,13 +407,13 @@ func TestCascadeOfOlderReleaseIsReportedAndCompleted(t *testing.T) {
 	}
 }
 
-func TestLeaderFinishesConfirmation(t *testing.T) {
+func TestNextLeaderFinishesInterruptedRestoreConfirmation(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, 3, 1)
+	w := newLargeMesh(t, 3, 1)
 	must.Do(t, errOf(w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))))
 	digest := restore.Status(w.view()).ListDigest
 	confirm := func(except ...string) error {
-		return second(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, except, true))
+		return errOf2(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, except, true))
 	}
 	wantRefusals := func() {
 		t.Helper()
@@ -448,7 +448,7 @@ func TestLeaderFinishesConfirmation(t *testing.T) {
 
 func TestLeaderFinishesRotationOfSessionKeys(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, txn.FullBatch+5, 1)
+	w := newLargeMesh(t, txn.FullBatch+5, 1)
 	w.interrupt(state.PrefixOperation, func() error {
 		return errOf(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 			&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION}))
@@ -473,7 +473,7 @@ func (dueContext) Deadline() (time.Time, bool) { return time.Now(), true }
 
 func TestSlowRotationAnswersBeforeItsDeadline(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, txn.FullBatch+5, 1)
+	w := newLargeMesh(t, txn.FullBatch+5, 1)
 	notAsked := func() (count int) {
 		for _, j := range w.proxies {
 			if !w.view().Keyring.ActiveSessionKey(j.id()).RotateRequested {
@@ -505,7 +505,7 @@ func TestLeaderFinishesForcedRotationOfSSHCAs(t *testing.T) {
 	w := startSSH(t).withRoutes()
 	old := w.view().Keyring.VerifyingKeys(keyring.SigningSSH)
 	w.interrupt(state.PrefixOperation, func() error {
-		return second(w.ssh.RotateSSHCA(txn.WithCaller(t.Context(), "admin/ana"),
+		return errOf2(w.ssh.RotateSSHCA(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.RotateSSHCARequest{Force: true}))
 	})
 
@@ -528,7 +528,7 @@ func TestLeaderFinishesForcedRotationOfSSHCAs(t *testing.T) {
 
 func TestInterruptedSuspensionAndResumption(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, 0, 1)
+	w := newLargeMesh(t, 0, 1)
 	keys := []keyring.ProvisioningSecret{w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "edge" })}
 	for range 24 {
 		keys = append(keys, w.successor("edge", time.Hour))
@@ -585,7 +585,7 @@ func TestLeaderEndsMembershipsOfRevokedApprover(t *testing.T) {
 	w.eventually("the audit log records that the membership was withdrawn", func() bool {
 		return slices.Contains(w.steps(id), "access.withdraw admin/ana one of its approvers, okta/bob, was revoked")
 	})
-	w.wantFor("after the revocation of her approver", 0)
+	w.wantMemberFor("after the revocation of her approver", 0)
 	w.wantFinished()
 	if !state.IsInForce(w.view().AccessRequest(other), w.clock.now()) {
 		t.Error("a membership that another approver granted has ended, want it still in force")

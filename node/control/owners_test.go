@@ -10,19 +10,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAnEarlierOwnerCannotDeleteAnAdoptedResource(t *testing.T) {
+func TestPreviousOwnerCannotDeleteAdoptedResource(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	as := func(owner string, req *iapmeshv1.ApplyRequest) *control.Applied {
+	applyAs := func(owner string, req *iapmeshv1.ApplyRequest) *control.Applied {
 		req.Owners = map[string]string{"Zone/a": owner}
 		return must.Get(w.Apply(t.Context(), "admin/ana", req))
 	}
 	deleteAs := func(owner string) []*iapmeshv1.ResourceChange {
-		return as(owner, &iapmeshv1.ApplyRequest{Delete: []string{"Zone/a"}}).Changes
+		return applyAs(owner, &iapmeshv1.ApplyRequest{Delete: []string{"Zone/a"}}).Changes
 	}
 
-	created := as("first", apply(t, zones("a", "b")))
-	adopted := as("second", apply(t, zones("a")))
+	created := applyAs("first", apply(t, zones("a", "b")))
+	adopted := applyAs("second", apply(t, zones("a")))
 	wantActions(t, "adopt", adopted.Changes, "unchanged Zone/a")
 	if adopted.Digest != created.Digest {
 		t.Error("adopting a resource changed the configuration digest, want it unchanged")
@@ -32,15 +32,15 @@ func TestAnEarlierOwnerCannotDeleteAnAdoptedResource(t *testing.T) {
 	}
 
 	// An edit that names no owner keeps the owner.
-	must.Do(t, second(w.Apply(t.Context(), "admin/bob", apply(t, zones("a")+"parents: [b]\n"))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/bob", apply(t, zones("a")+"parents: [b]\n"))))
 	wantActions(t, "delete as the earlier owner", deleteAs("first"))
 	wantActions(t, "delete from a state without an owner", deleteAs(""))
 	wantActions(t, "delete as the owner", deleteAs("second"), "delete Zone/a")
 
-	must.Do(t, second(w.Apply(t.Context(), "admin/bob", apply(t, zones("a")))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/bob", apply(t, zones("a")))))
 	wantActions(t, "delete what has no owner", deleteAs("first"), "delete Zone/a")
 
-	as("third", apply(t, zones("a")))
+	applyAs("third", apply(t, zones("a")))
 	byHand := must.Get(w.Delete(t.Context(), "admin/bob", resource.Ref{Kind: "Zone", Name: "a"}))
 	wantActions(t, "delete without naming an owner", byHand.Changes, "delete Zone/a")
 }

@@ -15,13 +15,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
+func TestPastResourcesReturnsEveryEarlierConfiguration(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	var all []*iapmeshv1.GetResourcesResponse
 	var times []time.Time // times[i] is a time at which all[i] was in force
 
-	done := func(err error) {
+	recordConfig := func(err error) {
 		t.Helper()
 		must.Do(t, err)
 		w.clock.advance(time.Second)
@@ -30,16 +30,16 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 		all, times = append(all, now), append(times, w.clock.now())
 		w.clock.advance(time.Second)
 	}
-	set := func(yaml string) { done(second(w.Apply(t.Context(), "admin/ana", apply(t, yaml)))) }
+	set := func(yaml string) { recordConfig(errOf2(w.Apply(t.Context(), "admin/ana", apply(t, yaml)))) }
 
 	set(zones("inner", "outer"))
 	saved := w.saved()
 	set(app)
-	done(second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "app"}))) // returns to the first configuration
+	recordConfig(errOf2(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "app"}))) // returns to the first configuration
 	set("kind: Zone\nname: inner\nparents: [outer]\n")
 	set(zones("more"))
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved)) // returns to the first configuration again
-	done(err)
+	recordConfig(err)
 	w.confirm()
 	set(app + zones("last"))
 

@@ -27,23 +27,23 @@ func private(r *iapmeshv1.IssueKeyRequest) {
 	r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
 }
 
-func (w *regionWorld) tryIssue(adjust func(*iapmeshv1.IssueKeyRequest)) error {
+func (w *regionFixture) tryIssue(adjust func(*iapmeshv1.IssueKeyRequest)) error {
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(w.t)), Name: "another"}
 	private(req)
 	adjust(req)
-	return second2(w.Provision.IssueKey(w.t.Context(), "admin/ana", req))
+	return errorOf3(w.Provision.IssueKey(w.t.Context(), "admin/ana", req))
 }
 
-func (w *regionWorld) tryJoin(key keyring.ProvisioningSecret, name, region string) (*joiner, error) {
+func (w *regionFixture) tryJoin(key keyring.ProvisioningSecret, name, region string) (*joiner, error) {
 	j := newJoiner(w.t, key, name, region)
 	j.body.Features = feature.All().Names()
 	if _, err := w.Provision.Join(w.t.Context(), j.attempt()); err != nil {
 		return nil, err
 	}
-	return j, second(w.Provision.Confirm(w.t.Context(), j.id()))
+	return j, errOf2(w.Provision.Confirm(w.t.Context(), j.id()))
 }
 
-func (w *regionWorld) inPlant(key keyring.ProvisioningSecret, name string) *joiner {
+func (w *regionFixture) inPlant(key keyring.ProvisioningSecret, name string) *joiner {
 	w.t.Helper()
 	j, err := w.tryJoin(key, name, "plant")
 	must.Do(w.t, err)
@@ -87,7 +87,7 @@ var decidedForPrivateNodes = map[string]decision{
 	"NodeTrafficService/GetNodeTraffic": elsewhere,
 }
 
-func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
+func TestEveryRPCHasPrivateNodeAccessRule(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	plant, eu := w.inPlant(w.issue(private), "plant-1"), w.proxyIn("eu-west", "eu-1")
@@ -117,13 +117,13 @@ func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
 		return true
 	})
 
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
-	_, err := w.server(as(plant), nil).RenewSession(t.Context(),
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
+	_, err := w.server(callerIs(plant), nil).RenewSession(t.Context(),
 		&iapmeshv1.RenewSessionRequest{Host: "other.example.com"})
 	wantKind(t, "a renewal on another host", err, fault.Denied, "has no route on host")
 }
 
-func TestAPrivateKeyHasANarrowScope(t *testing.T) {
+func TestPrivateKeyIsLimitedToItsRegionAndRoutes(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	type request = iapmeshv1.IssueKeyRequest
@@ -145,7 +145,7 @@ func TestAPrivateKeyHasANarrowScope(t *testing.T) {
 		fault.Denied, "in region eu-west is not private")
 
 	first := w.issue(private)
-	wantKind(t, "an ordinary node", second(w.tryJoin(w.boot, "px", "plant")), fault.Denied, "region plant is private")
+	wantKind(t, "an ordinary node", errOf2(w.tryJoin(w.boot, "px", "plant")), fault.Denied, "region plant is private")
 
 	next, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)
@@ -158,16 +158,16 @@ func TestAPrivateKeyHasANarrowScope(t *testing.T) {
 	}
 
 	ordinary := w.issue(func(r *request) { r.RouteSelector = "echo" })
-	wantKind(t, "rebind", second(w.Provision.RebindNode(t.Context(),
+	wantKind(t, "rebind", errOf2(w.Provision.RebindNode(t.Context(),
 		&iapmeshv1.RebindNodeRequest{Node: "plant-1", Key: ordinary.ID()})), fault.Denied, "both be private")
-	wantKind(t, "add a role", second(w.Provision.AddNodeRole(t.Context(),
+	wantKind(t, "add a role", errOf2(w.Provision.AddNodeRole(t.Context(),
 		&iapmeshv1.AddNodeRoleRequest{Node: "plant-1", Role: iapmeshv1.Role_ROLE_AGGREGATOR})),
 		fault.Invalid, "is private")
-	wantKind(t, "rotator", second(w.Provision.ScheduleKey(t.Context(), &iapmeshv1.ScheduleKeyRequest{
+	wantKind(t, "rotator", errOf2(w.Provision.ScheduleKey(t.Context(), &iapmeshv1.ScheduleKeyRequest{
 		Key: ordinary.ID(), Rotator: "plant-1", RotateEvery: durationpb.New(time.Hour)})), fault.Invalid, "is private")
 }
 
-func TestRevokingAPrivateNodeReplacesOnlyItsOwnSecrets(t *testing.T) {
+func TestRevokingPrivateNodeRotatesOnlyItsOwnGroup(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	key := w.issue(private)
@@ -204,7 +204,7 @@ func TestRevokingAPrivateNodeReplacesOnlyItsOwnSecrets(t *testing.T) {
 	}
 }
 
-func TestAPrivateRegionNeedsItsOwnCopyOfASecret(t *testing.T) {
+func TestPrivateRegionNeedsOwnCopyOfSecret(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.inPlant(w.issue(private), "plant-1")

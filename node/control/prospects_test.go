@@ -11,15 +11,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
+func TestGetNodeExplainsWhenSilentProxyLeaves(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	_, near := w.fleet("a", 4)
 	_, far := w.fleet("b", 1)
 	plain := w.joined(w.boot, "plain", "a")
 
-	says := func(j *joiner, want string) {
+	wantLeaving := func(j *joiner, want string) {
 		t.Helper()
 		resp, err := w.Provision.GetNode(t.Context(), &iapmeshv1.GetNodeRequest{Node: j.id()})
 		must.Do(t, err)
@@ -30,11 +30,11 @@ func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
 
 	w.reportFor(2 * time.Minute)
 	w.reportFor(30*time.Second, near[0], far[0], plain)
-	says(near[0], "its key's --leave-after will remove it in 90 seconds, at ")
-	says(near[1], "")
-	says(plain, "")
+	wantLeaving(near[0], "its key's --leave-after will remove it in 90 seconds, at ")
+	wantLeaving(near[1], "")
+	wantLeaving(plain, "")
 	const regionIsSilent = "is paused until a proxy in b has reported for a minute"
-	says(far[0], regionIsSilent)
+	wantLeaving(far[0], regionIsSilent)
 
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
@@ -47,12 +47,12 @@ func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
 
 	w.reportFor(2 * time.Minute)
 	w.reportFor(2*leaveAfter, near[0], near[1], near[2], far[0], plain)
-	says(near[0], "most stopped reporting at the same time")
+	wantLeaving(near[0], "most stopped reporting at the same time")
 
 	stop()
 	w.configure(func(*control.Config) {})
 	w.start()
 	w.reportFor(20*time.Second, near[0])
-	says(near[0], "in 100 seconds")
-	says(near[0], "a new leader restarts the timer")
+	wantLeaving(near[0], "in 100 seconds")
+	wantLeaving(near[0], "a new leader restarts the timer")
 }

@@ -35,9 +35,9 @@ upstreams: [{url: "http://a:1"}]
 secret_headers: {Authorization: logs-key}
 `
 
-func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
+func TestApplyWarnsOfUnreachableProviderAndMissingSecrets(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.config.CheckProvider = func(ctx context.Context, p *resource.IdentityProvider, hosts []string) []string {
 		if _, limited := ctx.Deadline(); !limited || p.OIDC.ClientID != "c" || !slices.Contains(hosts, "auth.example.com") {
 			t.Errorf("CheckProvider called with %+v and hosts %q, want client ID c, host auth.example.com and a deadline",
@@ -76,20 +76,20 @@ func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
 	}
 }
 
-func TestASecretIsDeletedOnceNothingRefersToIt(t *testing.T) {
+func TestDeleteSecretFailsWhileReferenced(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
 
 	for name, by := range map[string]string{"okta-client": "IdentityProvider/okta", "okta-signals": "IdentityProvider/okta",
 		"logs-key": "Route/logs"} {
-		must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", name, []byte("s"))))
+		must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", name, []byte("s"))))
 		_, err := w.DeleteSecret(t.Context(), "admin/ana", name)
 		wantKind(t, name, err, fault.Conflict, by+" refers to it")
 	}
 
-	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "logs"})))
-	must.Do(t, second(w.DeleteSecret(t.Context(), "admin/ana", "logs-key")))
+	must.Do(t, errOf2(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "logs"})))
+	must.Do(t, errOf2(w.DeleteSecret(t.Context(), "admin/ana", "logs-key")))
 	if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("logs-key")] != nil {
 		t.Error("the secret logs-key still exists after DeleteSecret")
 	}
@@ -101,9 +101,9 @@ func TestASecretIsDeletedOnceNothingRefersToIt(t *testing.T) {
 	}
 }
 
-func TestApplyWarnsOfAPlatformWithoutKeys(t *testing.T) {
+func TestApplyReturnsWarningsFromServiceCheck(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.config.CheckService = func(_ context.Context, s *resource.Service) []string { return []string{"asked for " + s.Name} }
 	w.Controller = control.New(w.config)
 	w.start()
@@ -115,14 +115,14 @@ func TestApplyWarnsOfAPlatformWithoutKeys(t *testing.T) {
 	}
 }
 
-func TestTheLeaderMakesTheKeyForSAMLOnce(t *testing.T) {
+func TestLeaderGeneratesSAMLKeyOnce(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	web := w.joined(w.boot, "web-1", "eu-west")
-	there := func() bool {
+	hasSAMLKey := func() bool {
 		return w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.SecretSAML] != nil
 	}
-	if there() {
+	if hasSAMLKey() {
 		t.Error("a SAML key exists before any SAML provider is configured, want none")
 	}
 
@@ -131,8 +131,8 @@ kind: IdentityProvider
 name: corp
 saml: {metadata_url: "https://sso.example.com/metadata"}
 `)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", corp)))
-	w.eventually("a key for SAML", there)
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", corp)))
+	w.eventually("a key for SAML", hasSAMLKey)
 	made := w.secret(web, keyring.SecretSAML)
 	if _, err := tls.X509KeyPair(made, made); err != nil {
 		t.Errorf("the generated SAML secret is not a valid key pair: %v", err)
@@ -142,8 +142,8 @@ saml: {metadata_url: "https://sso.example.com/metadata"}
 	_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", "saml", []byte("mine"))
 	wantKind(t, "a secret that is no key", err, fault.Invalid, "private key and its certificate")
 	mine := append(made, '\n')
-	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "saml", mine)))
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+	must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "saml", mine)))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
 	w.settled()
 	if got := w.secret(web, keyring.SecretSAML); !bytes.Equal(got, mine) {
 		t.Errorf("SAML key = %.20q, want the key that the administrator set", got)

@@ -15,10 +15,10 @@ import (
 
 // A dead voter keeps its node record for a day. During that time it must not count towards the quorum that
 // would remain if another voter were removed.
-func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
+func TestSilentVoterDoesNotCountTowardsRemainingQuorum(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	e := &electorate{members: map[string]rollout.Voter{}}
+	w := newFixture(t)
+	e := &fakeVoters{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
@@ -35,18 +35,18 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 	attempts := map[string]func() error{
 		"revoke": func() error { _, err := w.revoke(onNode, "lives", false); return err },
 		"revoke its key": func() error {
-			return fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
+			return errOf4(w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: key.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE}))
 		},
 		"quarantine": func() error {
-			return second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
+			return errOf2(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 				&iapmeshv1.QuarantineNodeRequest{Node: "lives", Reason: "odd"}))
 		},
 		"remove": func() error {
-			return second(w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
+			return errOf2(w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 				&iapmeshv1.RemoveNodeRequest{Node: "lives"}))
 		},
-		"leave": func() error { return second(w.Provision.Leave(t.Context(), lives.id())) },
+		"leave": func() error { return errOf2(w.Provision.Leave(t.Context(), lives.id())) },
 	}
 
 	for what, attempt := range attempts {

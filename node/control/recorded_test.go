@@ -46,23 +46,23 @@ var callsWithoutRecord = map[string]string{
 		ListAcceptedLosses ListAuthorities ListRecipientGroups GetGossipRing GetSSHCA GetRestoration ListSessions
 		ListAccess ListMemberships ListLastOpened Diagnose CheckNode CheckNetwork ProbeControlNodes Locate
 		AnnounceRestore BeforeVote CheckJoin ListConsents ListConnections ListNodeConnections GetNodeTraffic`,
-	"no call of the leader; TestEndConnection has it": "EndConnection EndNodeConnection",
-	"serves the audit log itself":                     "Ship Query Fetch Summarize CheckIndex ListRanges FetchRanges",
-	"upkeep of a node that has joined":                "Confirm Renew AnnounceSigningKey Report Follow",
-	"keeps the sign-ins that proxies record":          "KeepSignIn RenewSession UseGrant",
-	"changes the state only by Revoke":                "ServeProvider",
-	"as EndSession; TestMCPConsents has its record":   "EndConsent",
-	"hands the request to RelayJoin":                  "Join",
-	"hands the denial to CommitDenial":                "Deny",
-	"no call of the leader; records before reading":   "ReadRecording RecordReading",
-	"changes the state only by CloseAuditLog":         "MembershipStatus",
+	"no call of the leader; TestEndConnection has it":                    "EndConnection EndNodeConnection",
+	"serves the audit log itself":                                        "Ship Query Fetch Summarize CheckIndex ListRanges FetchRanges",
+	"upkeep of a node that has joined":                                   "Confirm Renew AnnounceSigningKey Report Follow",
+	"keeps the sign-ins that proxies record":                             "KeepSignIn RenewSession UseGrant",
+	"changes the state only by Revoke":                                   "ServeProvider",
+	"as EndSession; TestMCPConsentsCanBeListedAndRevoked has its record": "EndConsent",
+	"hands the request to RelayJoin":                                     "Join",
+	"hands the denial to CommitDenial":                                   "Deny",
+	"no call of the leader; records before reading":                      "ReadRecording RecordReading",
+	"changes the state only by CloseAuditLog":                            "MembershipStatus",
 }
 
 // rpcFixture makes calls through the same handlers that gRPC uses.
-type callWorld struct {
-	*world
+type rpcFixture struct {
+	*fixture
 	log      *fullLog
-	voters   *electorate
+	voters   *fakeVoters
 	handlers map[string]func(context.Context, proto.Message) error
 	commits  atomic.Int64 // number of commits made by RPCs
 }
@@ -97,10 +97,10 @@ func (s oneRequest) RecvMsg(into any) error {
 	return nil
 }
 
-func (w *callWorld) RegisterService(desc *grpc.ServiceDesc, server any) {
+func (w *rpcFixture) RegisterService(desc *grpc.ServiceDesc, server any) {
 	for _, m := range desc.Methods {
 		w.handlers[m.MethodName] = func(ctx context.Context, req proto.Message) error {
-			return second(m.Handler(server, ctx, oneRequest{req: req}.RecvMsg, nil))
+			return errOf2(m.Handler(server, ctx, oneRequest{req: req}.RecvMsg, nil))
 		}
 	}
 	for _, s := range desc.Streams {
@@ -123,9 +123,9 @@ func (noSignIns) Export(context.Context) (iter.Seq2[store.Entry, error], error) 
 	return func(func(store.Entry, error) bool) {}, nil
 }
 
-func startCalls(t *testing.T) *callWorld {
+func startCalls(t *testing.T) *rpcFixture {
 	t.Helper()
-	w := &callWorld{world: newWorld(t), voters: &electorate{members: map[string]rollout.Voter{}},
+	w := &rpcFixture{fixture: newFixture(t), voters: &fakeVoters{members: map[string]rollout.Voter{}},
 		handlers: map[string]func(context.Context, proto.Message) error{}}
 	w.log = w.withFullLog()
 	must.Do(t, w.voters.set(w.firstNode.id(), "127.0.0.1:1", true))
@@ -134,7 +134,7 @@ func startCalls(t *testing.T) *callWorld {
 	})
 	w.start().runs(w.firstNode, feature.All().Names())
 	w.Register(w, control.Local{Members: func() []*v1.Member { return nil }})
-	mesh := w.server(as(w.firstNode), nil)
+	mesh := w.server(callerIs(w.firstNode), nil)
 	mesh.SignIns = noSignIns{}
 	v1.RegisterMeshServiceServer(w, mesh)
 	v1.RegisterOwnerRecoveryServiceServer(w, mesh)
@@ -151,29 +151,29 @@ func startCalls(t *testing.T) *callWorld {
 
 // newcomer returns a node that has not joined yet. It supports all features and has a provisioning key for
 // its role.
-func (w *callWorld) newcomer(name string, role v1.Role) *joiner {
+func (w *rpcFixture) newcomer(name string, role v1.Role) *joiner {
 	key := w.issue(func(r *v1.IssueKeyRequest) { r.Name, r.Grants, r.MaxUses = name, []v1.Role{role}, proto.Uint32(2) })
 	j := newJoiner(w.t, key, name, "eu-west", role)
 	j.body.Features = feature.All().Names()
 	return j
 }
 
-func (w *callWorld) member(name string, role v1.Role) *joiner {
+func (w *rpcFixture) member(name string, role v1.Role) *joiner {
 	j := w.newcomer(name, role)
-	must.Do(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
-	must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+	must.Do(w.t, errOf2(w.Provision.Join(w.t.Context(), j.attempt())))
+	must.Do(w.t, errOf2(w.Provision.Confirm(w.t.Context(), j.id())))
 	return j
 }
 
 // recordedCall is one use of an RPC. The cases run in order, in one mesh.
 type recordedCall struct {
-	rpc, action string // action is the action of the expected audit record; it is empty for a join
-	works       bool   // whether the call succeeds while the audit log is full
+	rpc, action   string // action is the action of the expected audit record; it is empty for a join
+	worksWhenFull bool   // whether the call succeeds while the audit log is full
 	// prepare returns the request, or a func(context.Context) error if the call needs more than one message.
 	prepare func() any
 }
 
-func recordedCalls(w *callWorld) []recordedCall {
+func recordedCalls(w *rpcFixture) []recordedCall {
 	t := w.t
 	const proxy, aggregator = v1.Role_ROLE_PROXY, v1.Role_ROLE_AGGREGATOR
 	with := func(req proto.Message) func() any { return func() any { return req } }
@@ -188,7 +188,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 	}
 	awaiting := func(name string, role v1.Role) func() any {
 		return func() any {
-			must.Do(t, third(w.Provision.IssueKey(t.Context(), "admin/bob", issue(name, role, true)().(*v1.IssueKeyRequest))))
+			must.Do(t, errOf3(w.Provision.IssueKey(t.Context(), "admin/bob", issue(name, role, true)().(*v1.IssueKeyRequest))))
 			return &v1.ApproveKeyRequest{Key: name}
 		}
 	}
@@ -261,8 +261,8 @@ func recordedCalls(w *callWorld) []recordedCall {
 		{"ReleaseNode", "node.release", false, with(&v1.ReleaseNodeRequest{Node: "px"})},
 		{"AddNodeRole", "node.add-role", true, with(&v1.AddNodeRoleRequest{Node: "founder", Role: aggregator})},
 		{"Leave", "node.leave", true, func() any {
-			server := w.server(as(w.member("leaves", proxy)), nil)
-			return func(ctx context.Context) error { return second(server.Leave(ctx, &v1.LeaveRequest{})) }
+			server := w.server(callerIs(w.member("leaves", proxy)), nil)
+			return func(ctx context.Context) error { return errOf2(server.Leave(ctx, &v1.LeaveRequest{})) }
 		}},
 
 		{"Revoke", "revoke.user", true, with(revoke(v1.RevokeTarget_REVOKE_TARGET_USER, "okta/eve"))},
@@ -280,7 +280,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 		{"EndSession", "revoke.session", true, with(&v1.EndSessionRequest{SessionId: "sid-2"})},
 		{"CommitDenial", "revoke.session", true,
 			with(&v1.CommitDenialRequest{Denial: w.signedDenial(w.admin, keyring.DenySession, "sid-3", nil)})},
-		{"HandIn", "revoke.session", true, with(handIn(&control.Forgotten{Until: store.Revision{Epoch: 1, Index: 1},
+		{"HandIn", "revoke.session", true, with(handInRequest(&control.Forgotten{Until: store.Revision{Epoch: 1, Index: 1},
 			Denials: []keyring.Denial{{Kind: keyring.DenySession, Value: "sid-4"}}}))},
 		{"SettleLostCommits", "history.settle", false, with(&v1.SettleLostCommitsRequest{})},
 
@@ -300,7 +300,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 		{"RotateGossipKey", "rotation.force", true, with(&v1.RotateGossipKeyRequest{Force: true})},
 		{"RotateSigningKeys", "signing-key.rotate", true, with(&v1.RotateSigningKeysRequest{})},
 		{"RotateSSHCA", "ssh-ca.rotate", true, func() any {
-			ssh := &sshWorld{regionWorld: &regionWorld{world: w.world}}
+			ssh := &sshFixture{regionFixture: &regionFixture{fixture: w.fixture}}
 			w.Register(ssh, control.Local{})
 			must.Do(t, ssh.applyRoute("home", "eu-west"))
 			ssh.ca("home")
@@ -313,12 +313,12 @@ func recordedCalls(w *callWorld) []recordedCall {
 		{"Save", "snapshot.save", false, with(&v1.SaveRequest{})},
 		{"Restore", "snapshot.restore", false, func() any {
 			in := w.signed(w.saved())
-			return func(ctx context.Context) error { return third(w.Restores.Restore(ctx, "admin/ana", in)) }
+			return func(ctx context.Context) error { return errOf3(w.Restores.Restore(ctx, "admin/ana", in)) }
 		}},
 		{"ReportDenials", "snapshot.report-denials", true, func() any {
-			req := tells(t, w.firstNode.id(), w.firstNode.node, w.view().Revision.Epoch, [32]byte{1},
+			req := denialReport(t, w.firstNode.id(), w.firstNode.node, w.view().Revision.Epoch, [32]byte{1},
 				keyring.Denial{Kind: keyring.DenySubject, Value: "okta/mal", Block: true, At: w.clock.now(), By: "admin/ana"})
-			return func(ctx context.Context) error { return second(w.Restores.ReportDenials(ctx, req, [32]byte{1})) }
+			return func(ctx context.Context) error { return errOf2(w.Restores.ReportDenials(ctx, req, [32]byte{1})) }
 		}},
 		{"ConfirmRestoration", "snapshot.confirm", false, func() any {
 			return &v1.ConfirmRestorationRequest{ListDigest: restore.Status(w.view()).ListDigest}
@@ -333,7 +333,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 }
 
 // count returns the number of audit records with the given action, excluding the leader's own records.
-func (w *callWorld) count(action string) (n int) {
+func (w *rpcFixture) count(action string) (n int) {
 	w.awaitRecords()
 	w.auditLog.mu.Lock()
 	defer w.auditLog.mu.Unlock()
@@ -345,7 +345,7 @@ func (w *callWorld) count(action string) (n int) {
 	return n
 }
 
-func TestEveryCallHasItsRecord(t *testing.T) {
+func TestEveryMutatingRPCWritesAuditRecord(t *testing.T) {
 	t.Parallel()
 	w := startCalls(t)
 	const source = "192.0.2.7"
@@ -373,7 +373,7 @@ func TestEveryCallHasItsRecord(t *testing.T) {
 		w.log.full.Store(true)
 		err := call(ctx)
 		w.log.full.Store(false)
-		if !tc.works {
+		if !tc.worksWhenFull {
 			if !errors.Is(err, errFull) || w.commits.Load() != commits {
 				t.Fatalf("%s with a full audit log: got error %v and %d commits, want errFull and no commit",
 					tc.rpc, err, w.commits.Load()-commits)
@@ -394,7 +394,7 @@ func TestEveryCallHasItsRecord(t *testing.T) {
 }
 
 // newest returns the most recent audit record with the given action, excluding the leader's own records.
-func (w *callWorld) newest(action string) *audit.Record {
+func (w *rpcFixture) newest(action string) *audit.Record {
 	w.auditLog.mu.Lock()
 	defer w.auditLog.mu.Unlock()
 	for _, r := range slices.Backward(w.auditLog.records) {

@@ -19,7 +19,7 @@ import (
 )
 
 // survivor returns a signed request to rebootstrap the mesh from the first node's state.
-func (w *world) survivor() *restore.Rebootstrap {
+func (w *fixture) survivor() *restore.Rebootstrap {
 	w.t.Helper()
 	entries, at, err := w.engine.List(w.t.Context(), "")
 	must.Do(w.t, err)
@@ -34,7 +34,7 @@ func (w *world) survivor() *restore.Rebootstrap {
 	return r
 }
 
-func TestARecoveryOfAnUnconfirmedRestoreHoldsBackTheSame(t *testing.T) {
+func TestRebootstrapKeepsHoldsOfUnconfirmedRestore(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key, thief := w.issue(nil), w.issue(nil)
@@ -61,7 +61,7 @@ func TestARecoveryOfAnUnconfirmedRestoreHoldsBackTheSame(t *testing.T) {
 
 // Revocations that the surviving node already has are not listed among the denials that other nodes report,
 // so the plan shows their counts to the administrator who confirms it.
-func TestWhatIsRevokedIsCounted(t *testing.T) {
+func TestRebootstrapPlanCountsExistingRevocations(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.issue(nil)
@@ -71,9 +71,9 @@ func TestWhatIsRevokedIsCounted(t *testing.T) {
 
 	w.revokeKey(fleet.ID(), iapmeshv1.Cascade_CASCADE_KILL)
 	for value, block := range map[string]bool{"dev/eve": true, "dev/bob": false} { // bob may sign in again
-		must.Do(t, second(w.revoke(user, value, block)))
+		must.Do(t, errOf2(w.revoke(user, value, block)))
 	}
-	must.Do(t, second(w.revoke(session, "sid-1", false)))
+	must.Do(t, errOf2(w.revoke(session, "sid-1", false)))
 
 	plan, err := w.survivor().Plan()
 	must.Do(t, err)
@@ -83,7 +83,7 @@ func TestWhatIsRevokedIsCounted(t *testing.T) {
 	}
 }
 
-func TestWhoMayRecover(t *testing.T) {
+func TestRebootstrapRejectsInvalidSignerOrStatement(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	proxy := w.joined(w.issue(nil), "px", "eu-west")
@@ -128,7 +128,7 @@ func TestWhoMayRecover(t *testing.T) {
 
 // Writers omits untrusted control nodes because they may be compromised. Omitting a node can only make the
 // mesh deny more.
-func TestWhoIsTrustedNoMoreIsNoWriter(t *testing.T) {
+func TestWritersOmitsUntrustedControlNodes(t *testing.T) {
 	t.Parallel()
 	node := func(s keyring.NodeState, roles ...keyring.Role) *keyring.Node {
 		return &keyring.Node{State: s, Roles: roles}

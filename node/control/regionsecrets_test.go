@@ -21,13 +21,13 @@ import (
 const usGroup = "assert/us-east/_"
 
 // regionFixture is a mesh whose nodes support all features. It calls the API as an administrator does.
-type regionWorld struct {
-	*world
+type regionFixture struct {
+	*fixture
 	api         iapmeshv1.RegionSecretServiceServer
 	revocations iapmeshv1.RevocationServiceServer
 }
 
-func (w *regionWorld) RegisterService(desc *grpc.ServiceDesc, server any) {
+func (w *regionFixture) RegisterService(desc *grpc.ServiceDesc, server any) {
 	switch desc {
 	case &iapmeshv1.RegionSecretService_ServiceDesc:
 		w.api = server.(iapmeshv1.RegionSecretServiceServer)
@@ -36,49 +36,49 @@ func (w *regionWorld) RegisterService(desc *grpc.ServiceDesc, server any) {
 	}
 }
 
-func startRegions(t *testing.T) *regionWorld {
+func startRegions(t *testing.T) *regionFixture {
 	t.Helper()
-	w := &regionWorld{world: start(t)}
+	w := &regionFixture{fixture: start(t)}
 	w.Register(w, control.Local{})
 	w.runs(w.firstNode, feature.All().Names())
 	return w
 }
 
-func (w *regionWorld) proxyIn(region, name string) *joiner {
+func (w *regionFixture) proxyIn(region, name string) *joiner {
 	w.t.Helper()
 	j := newJoiner(w.t, w.boot, name, region)
 	j.body.Features = feature.All().Names()
-	must.Do(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
-	must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+	must.Do(w.t, errOf2(w.Provision.Join(w.t.Context(), j.attempt())))
+	must.Do(w.t, errOf2(w.Provision.Confirm(w.t.Context(), j.id())))
 	return j
 }
 
-func (w *regionWorld) set(name, region, value string) (warnings string, err error) {
+func (w *regionFixture) set(name, region, value string) (warnings string, err error) {
 	resp, err := w.api.SetRegionSecret(w.t.Context(), &iapmeshv1.SetRegionSecretRequest{
 		Secret: &iapmeshv1.RegionSecret{Name: name, Region: region}, Value: []byte(value)})
 	return strings.Join(resp.GetWarnings(), "\n"), err
 }
 
-func (w *regionWorld) unset(name, region string) error {
-	return second(w.api.DeleteRegionSecret(w.t.Context(),
+func (w *regionFixture) unset(name, region string) error {
+	return errOf2(w.api.DeleteRegionSecret(w.t.Context(),
 		&iapmeshv1.DeleteRegionSecretRequest{Secret: &iapmeshv1.RegionSecret{Name: name, Region: region}}))
 }
 
 // reads returns a us-east secret as the node would decrypt it from the full state, or "" if it cannot.
-func (w *regionWorld) reads(j *joiner, name string) string {
+func (w *regionFixture) reads(j *joiner, name string) string {
 	member := seal.Member{Node: j.id(), Key: j.sealing}
 	value, _ := member.Open(w.view().Keyring, usGroup, keyring.UserSecret(name))
 	return string(value)
 }
 
-func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
+func TestRegionSecretIsReadableOnlyInItsRegion(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	old := w.joined(w.boot, "old", "eu-west")
-	w.wantOutdated("beside 0.2", second(w.set("orders", "us-east", "x")), "feature region-secrets", "old")
+	w.wantOutdated("beside 0.2", errOf2(w.set("orders", "us-east", "x")), "feature region-secrets", "old")
 	w.revokeNode(old)
-	wantKind(t, "no region", second(w.set("orders", "", "x")), fault.Invalid, "region: is required")
-	wantKind(t, "the key for SAML", second(w.set("saml", "us-east", "x")), fault.Invalid, "all regions")
+	wantKind(t, "no region", errOf2(w.set("orders", "", "x")), fault.Invalid, "region: is required")
+	wantKind(t, "the key for SAML", errOf2(w.set("saml", "us-east", "x")), fault.Invalid, "all regions")
 
 	warnings, err := w.set("orders", "us-east", "token")
 	if err != nil || !strings.Contains(warnings, "region us-east has no proxy") {
@@ -104,7 +104,7 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 	// A user's secret with the same name as an assertion key is stored separately.
 	for kid, k := range w.view().Keyring.SigningKeys {
 		if key := w.view().Keyring.Secrets[usGroup+"/"+kid]; k.Kind == keyring.SigningAssertion && key != nil {
-			must.Do(t, second(w.set(kid, "us-east", "no key")))
+			must.Do(t, errOf2(w.set(kid, "us-east", "no key")))
 			must.Do(t, w.unset(kid, "us-east"))
 			if w.view().Keyring.Secrets[usGroup+"/"+kid] != key {
 				t.Error("setting and deleting a secret with the same name changed the assertion key")
@@ -140,7 +140,7 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 	}
 }
 
-func TestLimitingASecretToARegion(t *testing.T) {
+func TestMoveSharedSecretToOneRegion(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.proxyIn("eu-west", "eu-1")
@@ -156,7 +156,7 @@ func TestLimitingASecretToARegion(t *testing.T) {
 			t.Errorf("an upstream in %q: warnings %q, want %q", upstreamRegion, got, want)
 		}
 	}
-	deleteShared := func() error { return second(w.DeleteSecret(t.Context(), "admin/ana", "orders")) }
+	deleteShared := func() error { return errOf2(w.DeleteSecret(t.Context(), "admin/ana", "orders")) }
 
 	must.Do(t, w.setSecret("orders", []byte("old")))
 	wantWarning("us-east", "")
@@ -176,28 +176,28 @@ func TestLimitingASecretToARegion(t *testing.T) {
 	wantWarning("us-east", "")
 	wantKind(t, "the last copy", w.unset("orders", "us-east"), fault.Conflict, "Route/echo refers to it")
 
-	must.Do(t, second(w.set("lost", "us-east", "saved")))
+	must.Do(t, errOf2(w.set("lost", "us-east", "saved")))
 	saved := w.saved()
 	must.Do(t, w.unset("lost", "us-east"))
-	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
-	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	must.Do(t, errOf2(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
+	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.confirm()
 	w.eventually("the us-east proxy can read the restored secret", func() bool { return w.reads(us, "lost") == "saved" })
 
-	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(shared))))
+	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(shared))))
 	if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("orders")] != nil ||
 		w.reads(w.firstNode, "orders") != "new" {
 		t.Error("restoring an older snapshot brought back the shared secret or lost the regional value")
 	}
 }
 
-func TestARoleOfPostgresNeedsItsSecretInTheRegion(t *testing.T) {
+func TestPostgresAccountNeedsSecretInUpstreamRegion(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.proxyIn("eu-west", "eu-1")
 	w.proxyIn("us-east", "us-1")
-	must.Do(t, second(w.set("orders", "eu-west", "elsewhere")))
-	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "shared", []byte("everywhere"))))
+	must.Do(t, errOf2(w.set("orders", "eu-west", "elsewhere")))
+	must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "shared", []byte("everywhere"))))
 
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, `{kind: Route, name: db, hosts: [db.example.com],
   upstreams: [{url: "postgres://a:1", region: us-east}], postgres: {accounts: {a: orders, b: shared, c: absent}}}`))
@@ -208,6 +208,6 @@ func TestARoleOfPostgresNeedsItsSecretInTheRegion(t *testing.T) {
 		}
 	}
 
-	must.Do(t, second(w.set("orders", "us-east", "here")))
+	must.Do(t, errOf2(w.set("orders", "us-east", "here")))
 	wantKind(t, "the copy in use", w.unset("orders", "us-east"), fault.Conflict, "Route/db refers to it")
 }

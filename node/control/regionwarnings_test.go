@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-func TestApplyWarnsOfARegionWithoutNodes(t *testing.T) {
+func TestApplyWarnsOfRegionWithoutNodes(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.issue(private)

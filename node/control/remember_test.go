@@ -23,7 +23,7 @@ import (
 
 // denialReport builds a node's ReportDenials request, signed for the connection with the keying material
 // ekm.
-func tells(
+func denialReport(
 	t testing.TB, node string, key ed25519.PrivateKey, epoch uint64, ekm [32]byte, denials ...keyring.Denial,
 ) *iapmeshv1.ReportDenialsRequest {
 	t.Helper()
@@ -35,7 +35,7 @@ func tells(
 	return &iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature}
 }
 
-func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
+func TestReportedDenialsOnlyRestrictAccess(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	known, lost := w.issue(nil), w.issue(nil)
@@ -57,7 +57,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 		{Kind: keyring.DenyKey, Value: "unknown"}, {Kind: "nonsense", Value: "x"},
 	}
 
-	_, err = w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)
+	_, err = w.Restores.ReportDenials(t.Context(), denialReport(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)
 	wantKind(t, "where nothing was restored", err, fault.Conflict, "no restore")
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
@@ -67,16 +67,16 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 		ekm  [32]byte
 		kind fault.Kind
 	}{
-		"for another connection": {tells(t, proxy.id(), proxy.node, 2, ekm, deny...), other, fault.Denied},
-		"by another's key":       {tells(t, proxy.id(), thief.node, 2, ekm, deny...), ekm, fault.Denied},
-		"by a revoked node":      {tells(t, gone.id(), gone.node, 2, ekm, deny...), ekm, fault.Denied},
-		"by nobody":              {tells(t, "n-nobody", newKey(t), 2, ekm, deny...), ekm, fault.Denied},
-		"of another epoch":       {tells(t, proxy.id(), proxy.node, 3, ekm, deny...), ekm, fault.Conflict},
-		"without a value": {tells(t, proxy.id(), proxy.node, 2, ekm, keyring.Denial{Kind: keyring.DenyKey}),
+		"for another connection": {denialReport(t, proxy.id(), proxy.node, 2, ekm, deny...), other, fault.Denied},
+		"by another's key":       {denialReport(t, proxy.id(), thief.node, 2, ekm, deny...), ekm, fault.Denied},
+		"by a revoked node":      {denialReport(t, gone.id(), gone.node, 2, ekm, deny...), ekm, fault.Denied},
+		"by nobody":              {denialReport(t, "n-nobody", newKey(t), 2, ekm, deny...), ekm, fault.Denied},
+		"of another epoch":       {denialReport(t, proxy.id(), proxy.node, 3, ekm, deny...), ekm, fault.Conflict},
+		"without a value": {denialReport(t, proxy.id(), proxy.node, 2, ekm, keyring.Denial{Kind: keyring.DenyKey}),
 			ekm, fault.Invalid},
-		"with a long value": {tells(t, proxy.id(), proxy.node, 2, ekm,
+		"with a long value": {denialReport(t, proxy.id(), proxy.node, 2, ekm,
 			keyring.Denial{Kind: keyring.DenyKey, Value: strings.Repeat("x", 600)}), ekm, fault.Invalid},
-		"a user of nonsense": {tells(t, proxy.id(), proxy.node, 2, ekm,
+		"a user of nonsense": {denialReport(t, proxy.id(), proxy.node, 2, ekm,
 			keyring.Denial{Kind: keyring.DenySubject, Value: "no provider", At: time.Now()}), ekm, fault.Invalid},
 		"nonsense": {&iapmeshv1.ReportDenialsRequest{Body: []byte{0xff}}, ekm, fault.Invalid},
 		"too much": {&iapmeshv1.ReportDenialsRequest{Body: make([]byte, 20<<10)}, ekm, fault.Invalid},
@@ -90,7 +90,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 	}
 
 	list := restore.Status(w.view()).ListDigest
-	must.Do(t, second(w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)))
+	must.Do(t, errOf2(w.Restores.ReportDenials(t.Context(), denialReport(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)))
 	k := w.view().Keyring
 	switch {
 	case k.Keys[lost.ID()].State != keyring.KeyRevoked, k.Keys[known.ID()].State != keyring.KeySuspended:
@@ -118,7 +118,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 	}
 
 	before := w.view().Revision
-	must.Do(t, second(w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)))
+	must.Do(t, errOf2(w.Restores.ReportDenials(t.Context(), denialReport(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)))
 	if w.view().Keyring.Restoration.Refused[0].Value != k.Restoration.Refused[0].Value ||
 		len(w.view().Keyring.Restoration.Refused) != len(k.Restoration.Refused) {
 		t.Errorf("denials after repeating the report at revision %s = %v, want them unchanged",
@@ -128,15 +128,15 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", list, nil, false)
 	wantKind(t, "a list from before the node spoke", err, fault.Conflict, "review it again")
 	w.confirm()
-	_, err = w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)
+	_, err = w.Restores.ReportDenials(t.Context(), denialReport(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)
 	wantKind(t, "after the confirmation", err, fault.Conflict, "no restore")
 }
 
 // A compromised node cannot fill the state while a restore awaits confirmation: the number of denials that
 // it can add is limited, and repeated denials are not counted again.
-func TestWhatANodeRemembersIsBounded(t *testing.T) {
+func TestReportedDenialsAreLimitedPerNode(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.configure(func(c *control.Config) { c.MaxRestoredDenials = 6 })
 	w.start()
 	proxy, other := w.joined(w.boot, "px", "eu-west"), w.joined(w.boot, "other", "eu-west")
@@ -145,20 +145,20 @@ func TestWhatANodeRemembersIsBounded(t *testing.T) {
 
 	var ekm [32]byte
 	rand.Read(ekm[:])
-	say := func(by *joiner, from, to int) error {
+	reportBlocks := func(by *joiner, from, to int) error {
 		var denials []keyring.Denial
 		for i := from; i < to; i++ {
 			denials = append(denials, keyring.Denial{Kind: keyring.DenySubject, Value: fmt.Sprint("dev/", i),
 				Block: true, At: w.clock.now()})
 		}
-		return second(w.Restores.ReportDenials(t.Context(), tells(t, by.id(), by.node, 2, ekm, denials...), ekm))
+		return errOf2(w.Restores.ReportDenials(t.Context(), denialReport(t, by.id(), by.node, 2, ekm, denials...), ekm))
 	}
 
-	must.Do(t, say(proxy, 0, 5))
-	must.Do(t, say(proxy, 0, 5)) // a node repeats its report until the restore is confirmed
-	must.Do(t, say(proxy, 5, 7))
-	wantKind(t, "more than it may", say(proxy, 7, 8), fault.Exhausted, "cannot add more until")
-	must.Do(t, say(other, 8, 9))
+	must.Do(t, reportBlocks(proxy, 0, 5))
+	must.Do(t, reportBlocks(proxy, 0, 5)) // a node repeats its report until the restore is confirmed
+	must.Do(t, reportBlocks(proxy, 5, 7))
+	wantKind(t, "more than it may", reportBlocks(proxy, 7, 8), fault.Exhausted, "cannot add more until")
+	must.Do(t, reportBlocks(other, 8, 9))
 	if k := w.view().Keyring; k.Blocked("dev/7") != nil || k.Blocked("dev/6") == nil ||
 		k.Blocked("dev/8") == nil {
 		t.Error("want dev/6 and dev/8 blocked, and dev/7 from the rejected report not blocked; at least one differs")
@@ -167,7 +167,7 @@ func TestWhatANodeRemembersIsBounded(t *testing.T) {
 
 // Anyone can call ReportDenials, so a forged report must be rejected immediately, without waiting for the
 // write lock.
-func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
+func TestForgedDenialReportIsRejectedWithoutWriteLock(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	proxy := w.joined(w.boot, "px", "eu-west")
@@ -176,22 +176,22 @@ func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
 
 	var ekm [32]byte
 	rand.Read(ekm[:])
-	genuine := tells(t, proxy.id(), proxy.node, 2, ekm,
+	genuine := denialReport(t, proxy.id(), proxy.node, 2, ekm,
 		keyring.Denial{Kind: keyring.DenySubject, Value: "dev/eve", Block: true, At: w.clock.now()})
-	forged := tells(t, proxy.id(), newKey(t), 2, ekm)
+	forged := denialReport(t, proxy.id(), newKey(t), 2, ekm)
 
-	writing, goOn, written, refused := make(chan struct{}), make(chan struct{}), make(chan error,
+	writing, unblock, written, refused := make(chan struct{}), make(chan struct{}), make(chan error,
 		1), make(chan error, 1)
-	sealed := sync.OnceFunc(func() { close(writing); <-goOn })
-	w.engine.setSpoil(func(store.Txn) (bool, error) { sealed(); return false, nil })
-	go func() { written <- second(w.Restores.ReportDenials(t.Context(), genuine, ekm)) }()
+	blockFirstCommit := sync.OnceFunc(func() { close(writing); <-unblock })
+	w.engine.setCommitHook(func(store.Txn) (bool, error) { blockFirstCommit(); return false, nil })
+	go func() { written <- errOf2(w.Restores.ReportDenials(t.Context(), genuine, ekm)) }()
 	select {
 	case <-writing:
 	case err := <-written:
 		t.Fatalf("the genuine report returned %v before any commit, want it to write a denial", err)
 	}
 
-	go func() { refused <- second(w.Restores.ReportDenials(t.Context(), forged, ekm)) }()
+	go func() { refused <- errOf2(w.Restores.ReportDenials(t.Context(), forged, ekm)) }()
 	select {
 	case err := <-refused:
 		wantKind(t, "a stranger", err, fault.Denied, "")
@@ -199,13 +199,13 @@ func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
 		t.Error("the forged report is blocked behind the write lock, want it rejected immediately")
 	}
 
-	close(goOn)
+	close(unblock)
 	must.Do(t, <-written)
 }
 
 // FuzzReportDenials checks that an arbitrary report from a legitimate node can only restrict access, and
 // never reopens the mesh.
-func FuzzRemember(f *testing.F) {
+func FuzzReportDenials(f *testing.F) {
 	w := start(f)
 	proxy := w.joined(w.boot, "px", "eu-west")
 	_, _, err := w.Restores.Restore(f.Context(), "admin/ana", w.signed(w.saved()))
@@ -222,7 +222,7 @@ func FuzzRemember(f *testing.F) {
 		{{Kind: keyring.DenySession, Value: "s", At: time.Unix(-1<<40, 0)},
 			{Kind: "nonsense", Value: "x", State: "active"}},
 	} {
-		f.Add(tells(f, proxy.id(), proxy.node, 2, ekm, d...).Body)
+		f.Add(denialReport(f, proxy.id(), proxy.node, 2, ekm, d...).Body)
 	}
 	f.Add([]byte{0x0a})
 

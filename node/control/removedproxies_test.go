@@ -18,26 +18,26 @@ import (
 )
 
 // witnessReport sends a report in which a node lists the removed proxies that it hears from.
-func (w *world) witnessReport(witness *joiner, removed *iapmeshv1.RemovedProxies) {
+func (w *fixture) witnessReport(witness *joiner, removed *iapmeshv1.RemovedProxies) {
 	w.Reports.Set(witness.id(), &iapmeshv1.NodeReport{Features: w.node(witness).Features, RemovedProxies: removed})
 }
 
-func (w *world) deleteNode(j *joiner) {
+func (w *fixture) deleteNode(j *joiner) {
 	w.t.Helper()
-	must.Do(w.t, second(w.Provision.RemoveNode(w.t.Context(), &iapmeshv1.RemoveNodeRequest{Node: j.id()})))
+	must.Do(w.t, errOf2(w.Provision.RemoveNode(w.t.Context(), &iapmeshv1.RemoveNodeRequest{Node: j.id()})))
 }
 
 // confirmStop sends the status request in which a node says that it has stopped serving.
-func (w *world) confirmStop(j *joiner) { caller{joiner: j, w: w}.askStatus(true) }
+func (w *fixture) confirmStop(j *joiner) { caller{joiner: j, w: w}.askStatus(true) }
 
 // replaceLeader stops the leader, and starts a leader that knows only the stored state.
-func (w *world) replaceLeader(stop func()) {
+func (w *fixture) replaceLeader(stop func()) {
 	stop()
 	w.configure(func(*control.Config) {})
 	w.start()
 }
 
-func (w *world) wantUnconfirmed(when string, want ...string) {
+func (w *fixture) wantUnconfirmed(when string, want ...string) {
 	w.t.Helper()
 	if got := w.unconfirmed(w.view().Revision); !slices.Equal(got, want) {
 		w.t.Errorf("%s: unconfirmed = %v, want %v", when, got, want)
@@ -46,16 +46,16 @@ func (w *world) wantUnconfirmed(when string, want ...string) {
 
 func TestStopConfirmationSurvivesLeaderChange(t *testing.T) {
 	t.Parallel()
-	for name, distrust := range map[string]func(*world, *joiner){
-		"revoked":     (*world).revokeNode,
-		"quarantined": (*world).quarantine,
-		"replaced by a restore": func(w *world, j *joiner) {
+	for name, distrust := range map[string]func(*fixture, *joiner){
+		"revoked":     (*fixture).revokeNode,
+		"quarantined": (*fixture).quarantine,
+		"replaced by a restore": func(w *fixture, j *joiner) {
 			w.rewrite(j, keyring.NodeLeft, keyring.ReasonLeftBehind)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			w := newWorld(t)
+			w := newFixture(t)
 			stop := w.lead(w.Controller)
 			exited, silent := w.joined(w.boot, "exited", "eu-west"), w.joined(w.boot, "silent", "eu-west")
 			distrust(w, exited)
@@ -146,7 +146,7 @@ func TestOnlyControlNodesRelayStopConfirmations(t *testing.T) {
 }
 
 // revokedCopies stores the records of many revoked proxies.
-func (w *world) revokedCopies(of *joiner, count int) (ids []string) {
+func (w *fixture) revokedCopies(of *joiner, count int) (ids []string) {
 	var entries []store.Entry
 	for i := range count {
 		n := *w.node(of)
@@ -186,9 +186,9 @@ func TestStopConfirmationsOfLargeCascadeShareCommits(t *testing.T) {
 
 func TestRemovedProxyIsNamedWhileOtherNodesHearIt(t *testing.T) {
 	t.Parallel()
-	for problem, remove := range map[string]func(*world, *joiner){
-		"deleted": (*world).deleteNode,
-		"revoked": (*world).revokeNode,
+	for problem, remove := range map[string]func(*fixture, *joiner){
+		"deleted": (*fixture).deleteNode,
+		"revoked": (*fixture).revokeNode,
 	} {
 		t.Run(problem, func(t *testing.T) {
 			t.Parallel()
@@ -223,7 +223,7 @@ func TestRemovedProxyThatStoppedRaisesNoWarning(t *testing.T) {
 	w := start(t)
 	witness, gone := w.joined(w.boot, "witness", "eu-west"), w.joined(w.boot, "gone", "eu-west")
 	w.pass(time.Minute)
-	w.says(gone, w.view().Revision)
+	w.reportsRevision(gone, w.view().Revision)
 	w.deleteNode(gone)
 
 	inGossip := &iapmeshv1.RemovedProxies{InGossip: []string{gone.id()}}

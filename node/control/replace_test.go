@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestJoinWithATakenNameNamesTheCommand(t *testing.T) {
+func TestJoinWithTakenNameSuggestsDeleteCommand(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 1 })
@@ -25,22 +25,22 @@ func TestJoinWithATakenNameNamesTheCommand(t *testing.T) {
 	_, err := w.Provision.Join(t.Context(), rebuilt.attempt())
 	wantKind(t, "the name of a dead node", err, fault.Conflict, "iapmesh delete node web1")
 
-	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "web1"})))
-	must.Do(t, second(w.Provision.Join(t.Context(), rebuilt.attempt())))
+	must.Do(t, errOf2(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "web1"})))
+	must.Do(t, errOf2(w.Provision.Join(t.Context(), rebuilt.attempt())))
 }
 
-func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
+func TestReplaceAfterLetsNewNodeReplaceSilentNode(t *testing.T) {
 	t.Parallel()
 	const silence = 5 * time.Minute
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
 
-	current := func(key keyring.ProvisioningSecret, name, region string, roles ...iapmeshv1.Role) *joiner {
+	newUpgradedJoiner := func(key keyring.ProvisioningSecret, name, region string, roles ...iapmeshv1.Role) *joiner {
 		j := newJoiner(t, key, name, region, roles...)
 		j.body.Features = feature.All().Names()
 		return j
 	}
-	join := func(j *joiner) error { return second(w.Provision.Join(t.Context(), j.attempt())) }
+	join := func(j *joiner) error { return errOf2(w.Provision.Join(t.Context(), j.attempt())) }
 	pass := func(d time.Duration, alive *joiner) {
 		w.clock.advance(d)
 		w.runs(alive, alive.body.Features)
@@ -48,10 +48,10 @@ func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
 
 	replacing := func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive, r.ReplaceAfter = 2, durationpb.New(silence) }
 	first, other := w.issue(replacing), w.issue(replacing)
-	dead, alive := current(first, "web1", "eu-west"), current(first, "web2", "eu-west")
+	dead, alive := newUpgradedJoiner(first, "web1", "eu-west"), newUpgradedJoiner(first, "web2", "eu-west")
 	for _, j := range []*joiner{dead, alive} {
 		must.Do(t, join(j))
-		must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
+		must.Do(t, errOf2(w.Provision.Confirm(t.Context(), j.id())))
 	}
 
 	key, err := keyring.GenerateKey(w.pin, nil)
@@ -60,15 +60,15 @@ func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
 		&iapmeshv1.RotateKeyRequest{Key: first.ID(), SuccessorPublicKey: key.PublicKey()})
 	must.Do(t, err)
 
-	rebuilt := current(key, "web1", "eu-west")
+	rebuilt := newUpgradedJoiner(key, "web1", "eu-west")
 	pass(silence-time.Minute, alive)
 	wantKind(t, "too early", join(rebuilt), fault.Unavailable, "silent for 5m")
 	pass(time.Minute, alive)
-	wantKind(t, "a node that reports", join(current(key, "web2", "eu-west")), fault.Unavailable, "silent")
-	wantKind(t, "another key", join(current(other, "web1", "eu-west")), fault.Conflict, "its own nodes")
-	wantKind(t, "another region", join(current(key, "web1", "us-east")), fault.Conflict, "own region")
+	wantKind(t, "a node that reports", join(newUpgradedJoiner(key, "web2", "eu-west")), fault.Unavailable, "silent")
+	wantKind(t, "another key", join(newUpgradedJoiner(other, "web1", "eu-west")), fault.Conflict, "its own nodes")
+	wantKind(t, "another region", join(newUpgradedJoiner(key, "web1", "us-east")), fault.Conflict, "own region")
 	wantKind(t, "a role that the key does not grant",
-		join(current(key, "web1", "eu-west", iapmeshv1.Role_ROLE_CONTROL)), fault.Denied, "grants")
+		join(newUpgradedJoiner(key, "web1", "eu-west", iapmeshv1.Role_ROLE_CONTROL)), fault.Denied, "grants")
 	if s := w.node(dead).State; s != keyring.NodeActive {
 		t.Fatalf("state of the old node after the rejected joins = %s, want active", s)
 	}

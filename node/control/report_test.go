@@ -14,7 +14,7 @@ import (
 )
 
 // idle starts a node process that reports once, and afterwards only when the leader prompts it.
-func (w *world) idle(j *joiner) *process {
+func (w *fixture) idle(j *joiner) *process {
 	w.t.Helper()
 	p := w.process(j)
 	p.in <- &iapmeshv1.ReportRequest{TakesPrompts: true, Report: &iapmeshv1.NodeReport{Version: "v1",
@@ -25,11 +25,11 @@ func (w *world) idle(j *joiner) *process {
 	return p
 }
 
-func (p *process) saysBriefly(b *iapmeshv1.BriefReport) {
+func (p *process) sendBriefReport(b *iapmeshv1.BriefReport) {
 	p.in <- &iapmeshv1.ReportRequest{TakesPrompts: true, Brief: b}
 }
 
-func TestABriefReportCountsAsAWholeOne(t *testing.T) {
+func TestBriefReportKeepsNodeLiveWithoutCommit(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	px := w.joined(w.boot, "px", "eu-west")
@@ -38,8 +38,8 @@ func TestABriefReportCountsAsAWholeOne(t *testing.T) {
 	for range 2 * keyring.LiveWithin / report.IdleEvery {
 		w.clock.advance(report.IdleEvery + report.LookEvery)
 		must.Do(t, w.Provision.KeepAuditLogEnds(t.Context(), w.view()))
-		p.saysBriefly(&iapmeshv1.BriefReport{Revision: state.RevisionProto(joined)})
-		must.Do(t, p.heard())
+		p.sendBriefReport(&iapmeshv1.BriefReport{Revision: state.RevisionProto(joined)})
+		must.Do(t, p.awaitResponse())
 	}
 
 	got, _ := w.Reports.Get(px.id())
@@ -54,17 +54,17 @@ func TestABriefReportCountsAsAWholeOne(t *testing.T) {
 	}
 }
 
-func TestOnlyControlNodesCauseAQuorumRound(t *testing.T) {
+func TestOnlyControlNodeReportsTriggerQuorumRound(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for j, control := range map[*joiner]bool{w.firstNode: true, w.joined(w.boot, "px", "eu-west"): false} {
-		server, asked := w.server(as(j), nil), false
+		server, asked := w.server(callerIs(j), nil), false
 		server.QuorumRound = func(context.Context) error {
 			asked = true
 			return nil
 		}
 
-		s := &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
+		s := &reportStream{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
 		must.Do(t, server.Report(s))
 		if asked != control || s.out[0].Pong.Stale == control || s.out[0].TakesBrief {
 			t.Errorf("control node = %v: quorum round = %v, response = %v; want a quorum round and a fresh pong only for a control node, and TakesBrief unset",
@@ -73,18 +73,18 @@ func TestOnlyControlNodesCauseAQuorumRound(t *testing.T) {
 	}
 }
 
-func TestAnIdleProcessIsPromptedToProveThatItLives(t *testing.T) {
+func TestIdleProcessIsPromptedWhenDuplicateConnects(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	px := w.joined(w.boot, "px", "eu-west")
 	first, second := w.idle(px), w.process(px)
-	second.says()
+	second.sendReport()
 
 	for {
 		select {
 		case m := <-first.out:
 			if m.Prompt {
-				first.saysBriefly(&iapmeshv1.BriefReport{})
+				first.sendBriefReport(&iapmeshv1.BriefReport{})
 			}
 		case <-second.out:
 			t.Fatal("the leader accepted the second process, want it rejected while the first one responds")
@@ -95,9 +95,9 @@ func TestAnIdleProcessIsPromptedToProveThatItLives(t *testing.T) {
 	}
 }
 
-func TestALeaderThatStepsDownSendsIdleNodesAway(t *testing.T) {
+func TestLeaderPromptsIdleNodesWhenSteppingDown(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	p := w.idle(w.joined(w.boot, "px", "eu-west"))
 
@@ -106,6 +106,6 @@ func TestALeaderThatStepsDownSendsIdleNodesAway(t *testing.T) {
 		t.Fatalf("message after the leader stepped down = %v, want a prompt", m)
 	}
 
-	p.saysBriefly(&iapmeshv1.BriefReport{})
-	wantKind(t, "the next report", p.heard(), fault.Unavailable, "")
+	p.sendBriefReport(&iapmeshv1.BriefReport{})
+	wantKind(t, "the next report", p.awaitResponse(), fault.Unavailable, "")
 }

@@ -22,7 +22,7 @@ import (
 )
 
 // saved takes a snapshot and returns it as restore input, together with its decryption key.
-func (w *world) saved() restore.Input {
+func (w *fixture) saved() restore.Input {
 	w.t.Helper()
 	opening, err := seal.GenerateSealingKey()
 	must.Do(w.t, err)
@@ -40,7 +40,7 @@ func (w *world) saved() restore.Input {
 }
 
 // signed adds ana's signed restore statement for the current epoch to the input.
-func (w *world) signed(in restore.Input) restore.Input {
+func (w *fixture) signed(in restore.Input) restore.Input {
 	digest := sha256.Sum256([]byte(in.Revision.String()))
 	epoch := w.view().Revision.Epoch
 	in.Statement = keyring.RestorationStatement{
@@ -55,7 +55,7 @@ func (w *world) signed(in restore.Input) restore.Input {
 	return in
 }
 
-func (w *world) confirm(except ...string) {
+func (w *fixture) confirm(except ...string) {
 	w.t.Helper()
 	_, err := w.Restores.ConfirmRestoration(w.t.Context(), "admin/ana", restore.Status(w.view()).ListDigest,
 		except, false)
@@ -75,7 +75,7 @@ upstreams: [{url: "http://127.0.0.1:1"}]
 allow: [{authenticated: true}]
 `
 
-func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
+func TestInterruptedRestoreIsResumed(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for i := range 250 {
@@ -91,7 +91,7 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 	for attempt := range 40 {
 		failAt, seen := attempt/2+1, 0
 		after = attempt%2 == 1
-		w.engine.setSpoil(func(txn store.Txn) (bool, error) {
+		w.engine.setCommitHook(func(txn store.Txn) (bool, error) {
 			if len(txn.Puts) == 0 || !strings.Contains(txn.Puts[0].Key, "/") || attempt == 39 {
 				return false, nil
 			}
@@ -112,14 +112,14 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 			other := w.signed(saved)
 			other.Statement.Digest = bytes.Repeat([]byte{1}, 32)
 			other.Signature = ed25519.Sign(w.admin, other.Statement.Message())
-			w.engine.setSpoil(nil)
+			w.engine.setCommitHook(nil)
 			_, _, err := w.Restores.Restore(t.Context(), "admin/ana", other)
 			wantKind(t, "another snapshot in the middle", err, fault.Conflict, "another snapshot")
 			_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", nil, nil, false)
 			wantKind(t, "confirmed in the middle", err, fault.Conflict, "not yet restored")
 		}
 	}
-	w.engine.setSpoil(nil)
+	w.engine.setCommitHook(nil)
 
 	if commits < 4 {
 		t.Errorf("%d commits were interrupted, want at least 4 for a restore of 250 keys", commits)
@@ -150,7 +150,7 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 	}
 }
 
-func TestWhatRevokesDuringARestoreStands(t *testing.T) {
+func TestRevocationDuringRestoreIsKept(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(nil)
@@ -158,7 +158,7 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 	saved := w.saved()
 
 	var once bool
-	w.engine.setSpoil(func(txn store.Txn) (bool, error) { // revoke the key just before the restore writes the key records
+	w.engine.setCommitHook(func(txn store.Txn) (bool, error) { // revoke the key just before the restore writes the key records
 		for _, p := range txn.Puts {
 			if strings.HasPrefix(p.Key, state.PrefixKey) && !once {
 				once = true
@@ -175,7 +175,7 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
-	w.engine.setSpoil(nil)
+	w.engine.setCommitHook(nil)
 	if !once || w.key(secret.ID()).State != keyring.KeyRevoked {
 		t.Fatalf("state of the key that was revoked during the restore = %s, want revoked", w.key(secret.ID()).State)
 	}
@@ -202,7 +202,7 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 	wantKind(t, "confirmed twice", err, fault.Conflict, "already confirmed")
 }
 
-func TestWhoMayRestoreWhat(t *testing.T) {
+func TestRestoreRejectsInvalidSignerOrInput(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	saved := w.saved()
@@ -266,10 +266,10 @@ func TestWhoMayRestoreWhat(t *testing.T) {
 	wantKind(t, "nothing to confirm", err, fault.Conflict, "never restored")
 }
 
-func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
+func TestRestoreBringsBackConfigurationAndSecrets(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
 	for _, name := range []string{"lost", "changed"} {
 		_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", name, []byte("old "+name))
 		must.Do(t, err)
@@ -278,7 +278,7 @@ func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
 	saved := w.saved()
 	want := w.view().Config.Digest
 
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana",
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana",
 		apply(t, strings.ReplaceAll(restoredYAML, "echo", "other")))))
 	_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", "changed", []byte("new changed"))
 	must.Do(t, err)
@@ -321,7 +321,7 @@ func revokeKey(id string) *iapmeshv1.RevokeKeyRequest {
 
 // An unconfirmed restore quarantines nodes temporarily. If an operator quarantines one of them explicitly,
 // the confirmation must not release it.
-func TestAQuarantineBeforeTheConfirmationOutlastsIt(t *testing.T) {
+func TestExplicitQuarantineSurvivesRestoreConfirmation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	one, other := w.issue(nil), w.issue(nil)

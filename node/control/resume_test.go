@@ -17,15 +17,15 @@ import (
 // A key that a restore suspended must resume to its earlier state, not to active. Otherwise resuming would
 // bypass the second administrator's approval, skip the rotator's confirmation that the secret is stored, or
 // reactivate a rotated key.
-func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
+func TestKeySuspendedByRestoreResumesToEarlierState(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, controlKeyApprovalSettings))))
 	listed := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "listed" })
 	saved := w.saved()
 	unlisted := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "unlisted" })
 	scheduled := w.scheduled("edge")
-	w.ask("edge")
+	w.requestRotation("edge")
 	proposal, err := w.propose(w.firstNode, scheduled.ID())
 	must.Do(t, err)
 	rotated := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "rotated" })
@@ -81,15 +81,15 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 // A single administrator must not be able to create a key that grants the control role, even indirectly.
 // The rotator node generates the secret, so the administrator who chose that node cannot approve its
 // proposal.
-func TestWhoNamedTheRotatorDoesNotApproveItsProposal(t *testing.T) {
+func TestAdminWhoChoseRotatorCannotApproveItsProposal(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "controls" })
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, controlKeyApprovalSettings))))
 	w.joined(w.boot, "other", "eu-west")
 	schedule := func(by, rotator string, every time.Duration) {
 		t.Helper()
-		must.Do(t, second(w.Provision.ScheduleKey(txn.WithCaller(t.Context(), by),
+		must.Do(t, errOf2(w.Provision.ScheduleKey(txn.WithCaller(t.Context(), by),
 			&iapmeshv1.ScheduleKeyRequest{Key: secret.ID(), RotateEvery: durationpb.New(every), Rotator: rotator})))
 	}
 
@@ -97,7 +97,7 @@ func TestWhoNamedTheRotatorDoesNotApproveItsProposal(t *testing.T) {
 	schedule("admin/ana", "founder", 7*24*time.Hour)
 	schedule("admin/ben", "founder", 14*24*time.Hour) // changing only the interval does not change who chose the rotator
 
-	w.ask("controls")
+	w.requestRotation("controls")
 	next, err := w.propose(w.firstNode, secret.ID())
 	wantKind(t, "propose", err, fault.Denied, "awaits an administrator")
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())
@@ -114,7 +114,7 @@ func TestWhoNamedTheRotatorDoesNotApproveItsProposal(t *testing.T) {
 
 // While a restore awaits confirmation, a rotator cannot rotate any key. That includes an exhausted key,
 // which the restore does not suspend.
-func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
+func TestScheduledRotationWaitsForRestoreConfirmation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	scheduled := func(name string) keyring.ProvisioningSecret {
@@ -136,7 +136,7 @@ func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
 		t.Errorf("state of an exhausted, scheduled key that is newer than the snapshot = %s, want suspended", k.State)
 	}
 
-	w.ask(usedUp.ID())
+	w.requestRotation(usedUp.ID())
 	_, err = w.propose(w.firstNode, usedUp.ID())
 	wantKind(t, "propose", err, fault.Conflict, "an administrator must check it")
 	wantKind(t, "complete", w.complete(w.firstNode, usedUp.ID(), later.ID()), fault.Conflict,
@@ -153,12 +153,12 @@ func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
 }
 
 // A proposal that a restore suspended cannot be resumed once the rotator has made a new proposal.
-func TestOnlyOneProposalIsOpen(t *testing.T) {
+func TestSuspendedProposalCannotResumeBesideNewOne(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	scheduled := w.scheduled("edge")
 	saved := w.saved()
-	w.ask("edge")
+	w.requestRotation("edge")
 	lost, err := w.propose(w.firstNode, scheduled.ID())
 	must.Do(t, err)
 

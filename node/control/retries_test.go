@@ -34,12 +34,12 @@ import (
 
 // retryingClient makes unary calls with a request ID, through the interceptor for administrators.
 type retryingClient struct {
-	world   *world
+	world   *fixture
 	as      control.Administrator
 	methods map[string]func(context.Context, proto.Message) (any, error)
 }
 
-func newRetryingClient(w *world) *retryingClient {
+func newRetryingClient(w *fixture) *retryingClient {
 	c := &retryingClient{world: w, as: control.Administrator{Name: "admin/ana", Role: keyring.Owner},
 		methods: map[string]func(context.Context, proto.Message) (any, error){}}
 	w.Register(c, control.Local{})
@@ -62,7 +62,7 @@ func (c *retryingClient) call(id, method string, req any) (any, error) {
 	return c.methods[method](ctx, req.(proto.Message))
 }
 
-func (w *world) receipts() []store.Entry {
+func (w *fixture) receipts() []store.Entry {
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixReceipt)
 	must.Do(w.t, err)
 	return entries
@@ -93,7 +93,7 @@ func TestEveryChangeIsAppliedOnce(t *testing.T) {
 	delete(untested, "Restore") // a stream, which continues where its last attempt ended
 
 	w := startCalls(t)
-	client, ctx := newRetryingClient(w.world), txn.WithCaller(t.Context(), "admin/ana")
+	client, ctx := newRetryingClient(w.fixture), txn.WithCaller(t.Context(), "admin/ana")
 	isChange := maps.Clone(untested)
 	for _, tc := range recordedCalls(w) {
 		req := tc.prepare()
@@ -142,7 +142,7 @@ func TestEveryChangeIsAppliedOnce(t *testing.T) {
 
 func TestNewLeaderAnswersRetry(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	old, successor := w.issue(nil), public(newKey(t))
 	id, req := rand.Text(), &v1.RotateKeyRequest{Key: w.key(old.ID()).Name, SuccessorPublicKey: successor}
@@ -174,11 +174,11 @@ func TestNewLeaderAnswersRetry(t *testing.T) {
 func TestReusedIDDoesNotSkipAnotherChange(t *testing.T) {
 	t.Parallel()
 	w := startCalls(t)
-	client, id := newRetryingClient(w.world), rand.Text()
+	client, id := newRetryingClient(w.fixture), rand.Text()
 
 	for _, user := range []string{"okta/eve", "okta/mallory"} {
 		req := &v1.RevokeRequest{Target: v1.RevokeTarget_REVOKE_TARGET_USER, Value: user}
-		must.Do(t, second(client.call(id, "Revoke", req)))
+		must.Do(t, errOf2(client.call(id, "Revoke", req)))
 	}
 
 	if n := w.count("revoke.user"); n != 2 {
@@ -197,7 +197,7 @@ func TestRetriedCascadeReportsItsNodes(t *testing.T) {
 	req := &v1.RevokeKeyRequest{Key: key.ID(), Cascade: v1.Cascade_CASCADE_QUARANTINE}
 	first, err := client.call(id, "RevokeKey", req)
 	must.Do(t, err)
-	must.Do(t, second(client.call(rand.Text(), "ReleaseNode", &v1.ReleaseNodeRequest{Node: "px"})))
+	must.Do(t, errOf2(client.call(rand.Text(), "ReleaseNode", &v1.ReleaseNodeRequest{Node: "px"})))
 
 	again, err := client.call(id, "RevokeKey", req)
 	must.Do(t, err)
@@ -213,7 +213,7 @@ func TestRetriedCascadeReportsItsNodes(t *testing.T) {
 func TestCommitInDoubtIsResolvedByItsReceipt(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(t store.Txn) (bool, error) {
 		if slices.ContainsFunc(t.Puts, isReceipt) {
 			return true, store.ErrInDoubt
 		}
@@ -229,7 +229,7 @@ func TestCommitInDoubtIsResolvedByItsReceipt(t *testing.T) {
 func TestConcurrentAttemptsCommitOnce(t *testing.T) {
 	t.Parallel()
 	w := startCalls(t)
-	client, id := newRetryingClient(w.world), rand.Text()
+	client, id := newRetryingClient(w.fixture), rand.Text()
 
 	var attempts sync.WaitGroup
 	for range 8 {
@@ -256,7 +256,7 @@ func TestRetryOfLargeApplyListsItsChanges(t *testing.T) {
 			"upstreams: [{url: 'http://127.0.0.1:1'}], request_headers: {X-Padding: %s}}", i, strings.Repeat("x", 1000)))
 	}
 	client, id, req := newRetryingClient(w), rand.Text(), apply(t, strings.Join(routes, "\n---\n"))
-	must.Do(t, second(client.call(id, "Apply", req)))
+	must.Do(t, errOf2(client.call(id, "Apply", req)))
 
 	again, err := client.call(id, "Apply", req)
 	must.Do(t, err)
@@ -271,7 +271,7 @@ func TestReceiptsArePrivateAndExpire(t *testing.T) {
 	w := start(t)
 	const name = "a-recognizable-name"
 	req := &v1.IssueKeyRequest{Name: name, PublicKey: public(newKey(t)), Grants: []v1.Role{v1.Role_ROLE_PROXY}}
-	must.Do(t, second(newRetryingClient(w).call(rand.Text(), "IssueKey", req)))
+	must.Do(t, errOf2(newRetryingClient(w).call(rand.Text(), "IssueKey", req)))
 
 	if stored := w.receipts(); len(stored) != 1 || bytes.Contains(stored[0].Value, []byte(name)) {
 		t.Fatalf("stored receipts = %v, want one that does not contain the key's name in plain text", stored)

@@ -24,20 +24,20 @@ import (
 )
 
 // writersFixture is a leader on which several writers change zones.
-type writersWorld struct {
-	*world
+type writersFixture struct {
+	*fixture
 	config iapmeshv1.ConfigServiceServer
 }
 
-func startWriters(t *testing.T) *writersWorld {
+func startWriters(t *testing.T) *writersFixture {
 	t.Helper()
-	w := &writersWorld{world: start(t)}
+	w := &writersFixture{fixture: start(t)}
 	w.Register(w, control.Local{})
 	must.Get(w.Apply(t.Context(), "admin/root", apply(t, zones("a", "b", "c"))))
 	return w
 }
 
-func (w *writersWorld) RegisterService(_ *grpc.ServiceDesc, impl any) {
+func (w *writersFixture) RegisterService(_ *grpc.ServiceDesc, impl any) {
 	if service, ok := impl.(iapmeshv1.ConfigServiceServer); ok {
 		w.config = service
 	}
@@ -46,7 +46,7 @@ func (w *writersWorld) RegisterService(_ *grpc.ServiceDesc, impl any) {
 // write runs a step such as "ana file a,b". The three words are the writer, the method, and the zone's
 // parents ("-" deletes the zone). With a fourth word, "old", the step is recorded the way release 0.5
 // records it.
-func (w *writersWorld) write(zone, step string, dryRun bool) *iapmeshv1.ApplyResponse {
+func (w *writersFixture) write(zone, step string, dryRun bool) *iapmeshv1.ApplyResponse {
 	w.t.Helper()
 	w.clock.advance(time.Second)
 	words, ref := strings.Fields(step), "Zone/"+zone
@@ -108,7 +108,7 @@ func writerName(who string) string {
 	return who + "@example.com (okta/" + who + ")"
 }
 
-func (w *writersWorld) forgetVia() {
+func (w *writersFixture) forgetVia() {
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixPastManifest)
 	must.Do(w.t, err)
 
@@ -128,7 +128,7 @@ func revertsOf(resp *iapmeshv1.ApplyResponse) []*iapmeshv1.Finding {
 		func(f *iapmeshv1.Finding) bool { return f.Code != diag.FindingRevert })
 }
 
-func TestApplyNamesTheChangesThatItReverts(t *testing.T) {
+func TestApplyWarnsAboutChangesThatItReverts(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)
 
@@ -219,7 +219,7 @@ func TestApplyNamesTheChangesThatItReverts(t *testing.T) {
 	}
 }
 
-func TestApplyNamesARevertedRestore(t *testing.T) {
+func TestApplyWarnsWhenItRevertsRestore(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	w.set(titledRoute("r", "A"))
@@ -305,7 +305,7 @@ func TestPersonDoesNotAdoptOtherWritersResources(t *testing.T) {
 	}
 }
 
-func (w *writersWorld) appliedBy(caller string) []string {
+func (w *writersFixture) appliedBy(caller string) []string {
 	return must.Get(w.config.GetResources(txn.WithCaller(w.t.Context(), caller),
 		&iapmeshv1.GetResourcesRequest{Kind: "Route", WithWriters: true})).Writers.AppliedByCaller
 }
@@ -348,7 +348,7 @@ func TestOnlyDryRunComparesForAnotherService(t *testing.T) {
 	}
 }
 
-func TestRouteThatComesBack(t *testing.T) {
+func TestApplyWarnsAboutRevertsWhenRouteIsRecreated(t *testing.T) {
 	t.Parallel()
 	const (
 		route = "{kind: Route, name: crm, hosts: [crm.example.com], answer: {status: 200}}\n"
@@ -397,7 +397,7 @@ cedar: |
 	snapshot := w.saveSnapshot()
 	ci(prune, "")
 	w.restoreSnapshot(snapshot)
-	writers := &writersWorld{world: w.world}
+	writers := &writersFixture{fixture: w.fixture}
 	w.Register(writers, control.Local{})
 	if got := writers.appliedBy("service/ci"); !slices.Contains(got, "Route/crm") {
 		t.Errorf("resources applied by service/ci = %q, want Route/crm among them", got)

@@ -17,13 +17,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestApplyReviewsNames(t *testing.T) {
+func TestApplyDetectsLikelyMistakesInNames(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) {
 		return []identity.Identity{{Subject: "okta/1", Groups: []string{"okta/eng"}}}, nil
 	}
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
 
 	const route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
 	_, err := w.Apply(t.Context(), "admin/ana", apply(t, route+"deny: [{emails: ['*@example.com']}]"))
@@ -39,9 +39,9 @@ func TestApplyReviewsNames(t *testing.T) {
 	wantKind(t, "a new name", err, fault.Invalid, "--delete route/OLD_NAME")
 }
 
-func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
+func TestOnlyOwnersCanReadStoredPrivateKey(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	w.start()
 
@@ -51,7 +51,7 @@ func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 	withKey := apply(t, route+`tags: {a: "kept\n`+whole+`\nkept", b: "-----BEGIN PRIVATE KEY-----\nSECRET"}`)
 	r := withKey.Resources[0]
 	hash := resource.HashOf(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec)
-	must.Do(t, second(w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutBlob(hash, r),
+	must.Do(t, errOf2(w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutBlob(hash, r),
 		state.PutManifest(&iapmeshv1.Manifest{
 			Entries: []*iapmeshv1.ManifestEntry{{Kind: r.Kind, Name: r.Name, Hash: hash[:]}}})}})))
 	w.eventually("the route is in force", func() bool { return w.view().Config.Route("r") != nil })

@@ -16,7 +16,7 @@ func sign(key []byte, node string) []byte {
 	return ed25519.Sign(key, keyring.AnnouncementMessage(node))
 }
 
-func (w *world) revoke(target iapmeshv1.RevokeTarget, value string, block bool) (revision.Revision, error) {
+func (w *fixture) revoke(target iapmeshv1.RevokeTarget, value string, block bool) (revision.Revision, error) {
 	_, at, err := w.Provision.Revoke(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: target, Value: value, Block: block, Reason: "test"})
 	return at, err
@@ -29,17 +29,17 @@ const (
 	onNode  = iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE
 )
 
-func TestOnlyAKnownServiceIsRevoked(t *testing.T) {
+func TestRevokeRejectsUnknownServiceUnlessBlocking(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
 	_, err := w.revoke(user, "service/ci-shops", false)
 	wantKind(t, "a name with a mistake", err, fault.NotFound, `did you mean "ci-shop"`)
-	must.Do(t, second(w.revoke(user, "service/ci-shop", false)))
-	must.Do(t, second(w.revoke(user, "service/later", true))) // a service can be blocked before it exists
+	must.Do(t, errOf2(w.revoke(user, "service/ci-shop", false)))
+	must.Do(t, errOf2(w.revoke(user, "service/later", true))) // a service can be blocked before it exists
 }
 
-func TestRevocationsOfUsersAndSessions(t *testing.T) {
+func TestRevokeBlockAndLiftForUsersAndSessions(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	before := w.view().Revision
@@ -71,7 +71,7 @@ func TestRevocationsOfUsersAndSessions(t *testing.T) {
 		t.Error("the block was pruned along with the session revocation, want it kept")
 	}
 
-	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/ana")))
+	must.Do(t, errOf2(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/ana")))
 	if ring().Blocked("okta/ana") != nil || ring().Revoked("s", "okta/ana", w.view().Revision) != nil {
 		t.Error("the user is still blocked or revoked after Lift")
 	}
@@ -89,7 +89,7 @@ func TestRevocationsOfUsersAndSessions(t *testing.T) {
 	}
 }
 
-func TestRevokeRefuses(t *testing.T) {
+func TestRevokeRejectsInvalidTargets(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for what, tc := range map[string]struct {
@@ -115,7 +115,7 @@ func TestRevokeRefuses(t *testing.T) {
 	}
 }
 
-func TestRevokingANodeAndASigningKey(t *testing.T) {
+func TestRevokeNodeAndSigningKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j, kept := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "eu-west")
@@ -142,7 +142,7 @@ func TestRevokingANodeAndASigningKey(t *testing.T) {
 	}
 
 	next := newKey(t) // the node sees that it has no active key, and announces a new one
-	must.Do(t, second(w.Secrets.AnnounceSigningKey(t.Context(), kept.id(),
+	must.Do(t, errOf2(w.Secrets.AnnounceSigningKey(t.Context(), kept.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, kept.id())})))
 	if k := w.view().Keyring.ActiveSessionKey(kept.id()); k == nil || k.KID == kid {
 		t.Errorf("active session key = %+v, want the newly announced key to be active immediately", k)
@@ -154,14 +154,14 @@ func TestRevokingANodeAndASigningKey(t *testing.T) {
 }
 
 // Reports are untrusted input, so a nil report must not crash the leader.
-func TestEmptyReports(t *testing.T) {
+func TestLeaderToleratesNilReports(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for range 3 {
 		w.Reports.Set(w.firstNode.id(), nil)
 	}
 
-	must.Do(t, second(w.Status(t.Context())))
+	must.Do(t, errOf2(w.Status(t.Context())))
 	if r := w.Rollout(w.view().Revision); r.Complete {
 		t.Errorf("rollout = %+v, want it incomplete", r)
 	}
@@ -174,7 +174,7 @@ func TestRevokedSessionCannotBeLifted(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	before := w.view().Revision
-	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, "stolen", false)))
+	must.Do(t, errOf2(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, "stolen", false)))
 	_, err := w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSession, "stolen")
 	wantKind(t, "lift", err, fault.Invalid, "cannot be deleted")
 	if w.view().Keyring.Revoked("stolen", "okta/ana", before) == nil {

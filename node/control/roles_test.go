@@ -14,10 +14,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestEachCallHasARole(t *testing.T) {
+func TestEveryAdminRPCHasRole(t *testing.T) {
 	t.Parallel()
 	s := grpc.NewServer()
-	newWorld(t).Register(s, control.Local{})
+	newFixture(t).Register(s, control.Local{})
 	iapmeshv1.RegisterAuditServiceServer(s, iapmeshv1.UnimplementedAuditServiceServer{}) // on aggregators
 	iapmeshv1.RegisterUsageServiceServer(s, iapmeshv1.UnimplementedUsageServiceServer{})
 
@@ -30,7 +30,7 @@ func TestEachCallHasARole(t *testing.T) {
 	}
 }
 
-func TestARoleMustBeEnoughForACall(t *testing.T) {
+func TestRPCRequiresSufficientRole(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	revoke := func(target iapmeshv1.RevokeTarget) any { return &iapmeshv1.RevokeRequest{Target: target} }
@@ -66,25 +66,25 @@ func TestARoleMustBeEnoughForACall(t *testing.T) {
 					return control.Administrator{Name: "admin/bob", Role: role}, nil
 				}}
 
-			done := ""
+			handlerCaller := ""
 			_, err := check.Unary(t.Context(), tc.req, &grpc.UnaryServerInfo{FullMethod: tc.method},
-				func(ctx context.Context, _ any) (any, error) { done = txn.Caller(ctx); return nil, nil })
+				func(ctx context.Context, _ any) (any, error) { handlerCaller = txn.Caller(ctx); return nil, nil })
 
 			if role.Includes(tc.least) {
-				if err != nil || done != "admin/bob" {
+				if err != nil || handlerCaller != "admin/bob" {
 					t.Errorf("%s as %s: got error %v, want the handler to run as admin/bob", name, role, err)
 				}
 				continue
 			}
 			wantKind(t, name+" as "+string(role), err, fault.Denied, "requires the role "+string(tc.least))
-			if done != "" {
+			if handlerCaller != "" {
 				t.Errorf("%s as %s: the handler ran, want the call rejected", name, role)
 			}
 		}
 	}
 }
 
-func TestOnlyOwnersUndoWhatProtectsControl(t *testing.T) {
+func TestOnlyOwnersReleaseSensitiveNodesOrResumeControlKeys(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	as := func(role keyring.AdminRole) context.Context {
@@ -92,7 +92,7 @@ func TestOnlyOwnersUndoWhatProtectsControl(t *testing.T) {
 	}
 	owner, operator := as(keyring.Owner), as(keyring.Operator)
 	release := func(ctx context.Context, j *joiner) error {
-		return second(w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: j.id(), Reason: "examined"}))
+		return errOf2(w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: j.id(), Reason: "examined"}))
 	}
 
 	controlKey := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "ctl" })
@@ -100,7 +100,7 @@ func TestOnlyOwnersUndoWhatProtectsControl(t *testing.T) {
 	plain := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "plain" })
 	thief, proxy := w.joined(stolen, "thief", "eu-west"), w.joined(plain, "px", "eu-west")
 	for _, j := range []*joiner{thief, proxy} {
-		must.Do(t, second(w.Provision.QuarantineNode(owner, &iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "odd"})))
+		must.Do(t, errOf2(w.Provision.QuarantineNode(owner, &iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "odd"})))
 	}
 	w.revokeKey(stolen.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	w.settled()

@@ -15,21 +15,21 @@ import (
 )
 
 // upgradedFixture is a mesh that an older release created, and whose node has since been upgraded.
-type upgradedWorld struct {
-	*world
+type upgradedFixture struct {
+	*fixture
 	resources iapmeshv1.ConfigServiceServer
 	secrets   iapmeshv1.RegionSecretServiceServer
 }
 
-func startCreatedWith(t *testing.T, createdWith string) *upgradedWorld {
+func startCreatedWith(t *testing.T, createdWith string) *upgradedFixture {
 	t.Helper()
-	w := &upgradedWorld{world: newWorldCreatedWith(t, createdWith).start()}
+	w := &upgradedFixture{fixture: newFixtureCreatedWith(t, createdWith).start()}
 	w.runs(w.firstNode, feature.All().Names())
 	w.Register(w, control.Local{})
 	return w
 }
 
-func (w *upgradedWorld) RegisterService(_ *grpc.ServiceDesc, server any) {
+func (w *upgradedFixture) RegisterService(_ *grpc.ServiceDesc, server any) {
 	switch s := server.(type) {
 	case iapmeshv1.ConfigServiceServer:
 		w.resources = s
@@ -53,7 +53,7 @@ func wantLostRollback(t *testing.T, all []*iapmeshv1.Finding, release, object st
 	}
 }
 
-func TestApplyWarnsWhenItEndsARollback(t *testing.T) {
+func TestApplyWarnsWhenItPreventsRollback(t *testing.T) {
 	t.Parallel()
 	const (
 		settings = "{kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com"
@@ -91,7 +91,7 @@ func TestApplyWarnsWhenItEndsARollback(t *testing.T) {
 	}
 }
 
-func TestSetSecretWarnsWhenItEndsARollback(t *testing.T) {
+func TestSetSecretWarnsWhenItPreventsRollback(t *testing.T) {
 	t.Parallel()
 	w := startCreatedWith(t, "")
 	for _, release := range []string{"0.2", ""} {

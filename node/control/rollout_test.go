@@ -19,13 +19,13 @@ import (
 )
 
 // reportsRevision makes a node report that it serves the given revision.
-func (w *world) says(j *joiner, at revision.Revision) {
+func (w *fixture) reportsRevision(j *joiner, at revision.Revision) {
 	w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(at)})
 }
 
 // watch watches the rollout of a change until it is in force on all awaited nodes, or on all nodes if
 // everywhere is set.
-func (w *world) watch(at revision.Revision, everywhere bool) (done chan error) {
+func (w *fixture) watch(at revision.Revision, everywhere bool) (done chan error) {
 	done = make(chan error, 1)
 	go func() {
 		done <- w.WatchRollout(w.t.Context(), at, everywhere, func(*iapmeshv1.Rollout) error { return nil })
@@ -33,7 +33,7 @@ func (w *world) watch(at revision.Revision, everywhere bool) (done chan error) {
 	return done
 }
 
-func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
+func TestRolloutCompletesWhenLastNodeReports(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	live, silent := w.joined(w.boot, "live", "eu-west"), w.joined(w.boot, "silent", "us-east")
@@ -49,13 +49,13 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 		t.Errorf("rollout before any report = %+v, want incomplete with 3 nodes behind", r)
 	}
 	// A revision from lost commits has a higher index but an earlier term, and must not count.
-	w.says(live, revision.Revision{Epoch: at.Epoch, Term: at.Term - 1, Index: at.Index + 100})
-	w.says(w.firstNode, at)
+	w.reportsRevision(live, revision.Revision{Epoch: at.Epoch, Term: at.Term - 1, Index: at.Index + 100})
+	w.reportsRevision(w.firstNode, at)
 	if r := w.Rollout(at); r.Complete || r.InForce != 1 {
 		t.Errorf("rollout with one node at a lost revision = %+v, want incomplete and in force on 1 node", r)
 	}
 
-	w.says(live, at)
+	w.reportsRevision(live, at)
 	must.Do(t, <-reporting)
 
 	r := w.Rollout(at)
@@ -73,7 +73,7 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 	}
 
 	w.clock.advance(time.Hour)
-	w.says(silent, w.view().Revision)
+	w.reportsRevision(silent, w.view().Revision)
 	must.Do(t, <-everywhere)
 	records := func() []*audit.Record { return w.auditLog.with(audit.KindRevocation, "of", "revoke.user") }
 	w.eventually("the audit log records that the change is in force", func() bool { return len(records()) == 1 })
@@ -85,7 +85,7 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 	wantKind(t, "a revision that is not there", err, fault.NotFound, "the newest is")
 }
 
-func TestStatusCountsTheChangesThatANodeLacks(t *testing.T) {
+func TestStatusCountsChangesThatNodeIsBehind(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "px", "eu-west")
@@ -103,14 +103,14 @@ func TestStatusCountsTheChangesThatANodeLacks(t *testing.T) {
 	}
 
 	for _, id := range []string{"sid-1", "sid-2", "sid-3"} {
-		must.Do(t, second(w.revoke(session, id, false)))
+		must.Do(t, errOf2(w.revoke(session, id, false)))
 	}
 	if n := behind(); n != 3 {
 		t.Errorf("the node is %d changes behind, want 3", n)
 	}
 }
 
-func TestARemovedNodeIsNotAwaited(t *testing.T) {
+func TestRolloutDoesNotWaitForRevokedNode(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.joined(w.boot, "dead", "us-east")
@@ -118,31 +118,31 @@ func TestARemovedNodeIsNotAwaited(t *testing.T) {
 	must.Do(t, err)
 
 	done := w.watch(at, true)
-	must.Do(t, second(w.revoke(onNode, "dead", false)))
-	w.says(w.firstNode, w.view().Revision)
+	must.Do(t, errOf2(w.revoke(onNode, "dead", false)))
+	w.reportsRevision(w.firstNode, w.view().Revision)
 	must.Do(t, <-done)
 }
 
 // Rollout progress is not stored. A new leader rebuilds it by comparing the nodes' reports with the same
 // revision.
-func TestANewLeaderGoesOnWithTheComparison(t *testing.T) {
+func TestNewLeaderContinuesTrackingRollout(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	px := w.joined(w.boot, "px", "eu-west")
 	at, err := w.revoke(session, "sid-1", false)
 	must.Do(t, err)
-	w.says(px, at)
+	w.reportsRevision(px, at)
 	stop()
 
 	w.Controller = control.New(w.config) // the new leader has received no reports
 	defer w.lead(w.Controller)()
-	w.says(w.firstNode, at)
+	w.reportsRevision(w.firstNode, at)
 	if r := w.Rollout(at); r.Complete {
 		t.Errorf("rollout on a new leader before the proxy has reported = %+v, want it incomplete", r)
 	}
 	done := w.watch(at, true)
-	w.says(px, at)
+	w.reportsRevision(px, at)
 	must.Do(t, <-done)
 
 	// A revision from an earlier term that this leader did not inherit is a lost commit.
@@ -150,9 +150,9 @@ func TestANewLeaderGoesOnWithTheComparison(t *testing.T) {
 	wantKind(t, "a forgotten change", <-w.watch(forgotten, true), fault.Conflict, "lost revision")
 }
 
-func TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes(t *testing.T) {
+func TestStuckNodeDelaysCARotationForTwoMinutes(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	registry := prometheus.NewRegistry()
 	w.configure(func(c *control.Config) { c.Registerer = registry })
 	w.start()
@@ -170,7 +170,7 @@ func TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes(t *testing.T) {
 		}
 		w.clock.advance(10 * time.Second)
 		w.allNodesReport(stuck)
-		w.says(stuck, old.Revision)
+		w.reportsRevision(stuck, old.Revision)
 	}
 	w.eventually("the new CA is active", func() bool { return state() == keyring.AuthorityActive })
 
@@ -186,7 +186,7 @@ func TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes(t *testing.T) {
 	}
 }
 
-func TestForceWaitsForNoNode(t *testing.T) {
+func TestForcedCARotationDoesNotWaitForNodes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	slow := w.joined(w.boot, "slow", "us-east")
@@ -196,8 +196,8 @@ func TestForceWaitsForNoNode(t *testing.T) {
 
 	serial, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	must.Do(t, err)
-	w.says(slow, old.Revision)
-	w.says(w.firstNode, w.view().Revision)
+	w.reportsRevision(slow, old.Revision)
+	w.reportsRevision(w.firstNode, w.view().Revision)
 	w.settled()
 	if s := w.view().Keyring.Authorities[serial].State; s != keyring.AuthorityPrepared {
 		t.Fatalf("state of the new CA while a node is behind = %s, want prepared", s)

@@ -23,7 +23,7 @@ import (
 )
 
 // scheduled issues a key that the first node rotates every week.
-func (w *world) scheduled(name string) keyring.ProvisioningSecret {
+func (w *fixture) scheduled(name string) keyring.ProvisioningSecret {
 	w.t.Helper()
 	return w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.Name, r.Ttl = name, durationpb.New(60*24*time.Hour)
@@ -33,13 +33,13 @@ func (w *world) scheduled(name string) keyring.ProvisioningSecret {
 }
 
 // requestRotation requests an immediate rotation of a scheduled key.
-func (w *world) ask(key string) {
+func (w *fixture) requestRotation(key string) {
 	w.t.Helper()
-	must.Do(w.t, second(w.Provision.RequestKeyRotation(txn.WithCaller(w.t.Context(), "admin/ana"),
+	must.Do(w.t, errOf2(w.Provision.RequestKeyRotation(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.RequestKeyRotationRequest{Key: key})))
 }
 
-func (w *world) propose(by *joiner, key string) (keyring.ProvisioningSecret, error) {
+func (w *fixture) propose(by *joiner, key string) (keyring.ProvisioningSecret, error) {
 	w.t.Helper()
 	next, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(w.t, err)
@@ -48,7 +48,7 @@ func (w *world) propose(by *joiner, key string) (keyring.ProvisioningSecret, err
 	return next, err
 }
 
-func (w *world) complete(by *joiner, key, successor string) error {
+func (w *fixture) complete(by *joiner, key, successor string) error {
 	_, err := w.Provision.CompleteRotation(w.t.Context(), by.id(),
 		&iapmeshv1.CompleteRotationRequest{KeyId: key, SuccessorId: successor})
 	return err
@@ -62,7 +62,7 @@ type trailer struct {
 
 func (t *trailer) SetTrailer(md metadata.MD) error { t.md = metadata.Join(t.md, md); return nil }
 
-func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
+func TestScheduledRotationProposesThenCompletes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.scheduled("edge")
@@ -75,7 +75,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	other := w.joined(w.boot, "other", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
 	_, err := w.propose(w.firstNode, id)
 	wantKind(t, "before its time", err, fault.Conflict, "cannot be rotated again until")
-	w.ask("edge")
+	w.requestRotation("edge")
 	_, err = w.propose(other, id)
 	wantKind(t, "another control node", err, fault.Denied, "not its rotator")
 
@@ -107,7 +107,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	wantKind(t, "another node completes", w.complete(other, id, next.ID()), fault.Denied, "not its rotator")
 
 	written := [2]store.Revision{w.written(state.KeyPath(id)), w.written(state.KeyPath(next.ID()))}
-	must.Do(t, second(w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
+	must.Do(t, errOf2(w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: id, SuccessorPublicKey: next.PublicKey()})))
 	if again := [2]store.Revision{w.written(state.KeyPath(id)),
 		w.written(state.KeyPath(next.ID()))}; again != written {
@@ -133,21 +133,21 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	}
 }
 
-func TestAProposalThatNobodyCanCompleteIsRevoked(t *testing.T) {
+func TestOrphanedProposalIsRevoked(t *testing.T) {
 	t.Parallel()
-	for name, end := range map[string]func(w *world, key string) error{
-		"the key is revoked": func(w *world, key string) error {
+	for name, end := range map[string]func(w *fixture, key string) error{
+		"the key is revoked": func(w *fixture, key string) error {
 			_, _, _, err := w.Provision.RevokeKey(context.Background(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: key, Cascade: iapmeshv1.Cascade_CASCADE_KEEP})
 			return err
 		},
-		"an operator rotates it": func(w *world, key string) error {
+		"an operator rotates it": func(w *fixture, key string) error {
 			_, _, _, err := w.Provision.RotateKey(context.Background(), "admin/ana",
 				&iapmeshv1.RotateKeyRequest{Key: key, SuccessorPublicKey: public(newKey(w.t))})
 			return err
 		},
-		"its schedule is taken away": func(w *world, key string) error {
-			return second(w.Provision.ScheduleKey(txn.WithCaller(context.Background(), "admin/ana"),
+		"its schedule is taken away": func(w *fixture, key string) error {
+			return errOf2(w.Provision.ScheduleKey(txn.WithCaller(context.Background(), "admin/ana"),
 				&iapmeshv1.ScheduleKeyRequest{Key: key}))
 		},
 	} {
@@ -155,7 +155,7 @@ func TestAProposalThatNobodyCanCompleteIsRevoked(t *testing.T) {
 			t.Parallel()
 			w := start(t)
 			id := w.scheduled("edge").ID()
-			w.ask("edge")
+			w.requestRotation("edge")
 			next, err := w.propose(w.firstNode, id)
 			must.Do(t, err)
 			if found, err := w.view().Keyring.FindKey("edge"); err != nil || found.ID != id {
@@ -177,11 +177,11 @@ func TestAProposalThatNobodyCanCompleteIsRevoked(t *testing.T) {
 	}
 }
 
-func TestAnotherProposalReplacesTheFirst(t *testing.T) {
+func TestNewProposalReplacesPreviousOne(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	id := w.scheduled("edge").ID()
-	w.ask("edge")
+	w.requestRotation("edge")
 
 	lost, err := w.propose(w.firstNode, id)
 	must.Do(t, err)
@@ -193,19 +193,19 @@ func TestAnotherProposalReplacesTheFirst(t *testing.T) {
 	wantKind(t, "complete the first", w.complete(w.firstNode, id, lost.ID()), fault.Conflict, "revoked")
 	must.Do(t, w.complete(w.firstNode, id, next.ID()))
 
-	w.ask("edge")
+	w.requestRotation("edge")
 	_, err = w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: next.ID(), SuccessorPublicKey: lost.PublicKey()})
 	wantKind(t, "a key that was revoked proposed again", err, fault.Conflict, "a provisioning key")
 }
 
-func TestSchedulesThatAreRefused(t *testing.T) {
+func TestScheduleKeyRejectsInvalidRequests(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	id := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "edge" }).ID()
 	week := durationpb.New(7 * 24 * time.Hour)
 	gone := w.joined(w.boot, "gone", "eu-west")
-	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "gone"})))
 
 	for name, tc := range map[string]struct {

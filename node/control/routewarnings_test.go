@@ -14,7 +14,7 @@ import (
 
 // wantWarning checks that there is exactly one warning of a kind and that it contains want. An empty want
 // means that no such warning is expected.
-func (w *world) wantWarning(when string, kind iapmeshv1.WarningKind, want string) {
+func (w *fixture) wantWarning(when string, kind iapmeshv1.WarningKind, want string) {
 	w.t.Helper()
 	got := slices.DeleteFunc(w.Warnings(w.t.Context(), w.view()),
 		func(a *iapmeshv1.Warning) bool { return a.Kind != kind })
@@ -23,7 +23,7 @@ func (w *world) wantWarning(when string, kind iapmeshv1.WarningKind, want string
 	}
 }
 
-func TestARouteWarningFollowsTheProxiesOfItsRegion(t *testing.T) {
+func TestRouteWarningTracksProxiesOfUpstreamRegion(t *testing.T) {
 	t.Parallel()
 	const route = iapmeshv1.WarningKind_WARNING_KIND_ROUTE
 	w := startRegions(t)
@@ -49,7 +49,7 @@ func TestARouteWarningFollowsTheProxiesOfItsRegion(t *testing.T) {
 	w.wantWarning("after its revocation", route, "plant-1 is revoked")
 }
 
-func TestAMissingClientSecretIsARouteWarning(t *testing.T) {
+func TestMissingClientSecretRaisesRouteWarning(t *testing.T) {
 	t.Parallel()
 	const route = iapmeshv1.WarningKind_WARNING_KIND_ROUTE
 	w := startRegions(t)
@@ -61,7 +61,7 @@ func TestAMissingClientSecretIsARouteWarning(t *testing.T) {
 	w.wantWarning("with it", route, "")
 }
 
-func TestAMeshWithoutAnAggregatorWarnsAtOnce(t *testing.T) {
+func TestLosingOnlyAggregatorWarnsImmediately(t *testing.T) {
 	t.Parallel()
 	const audit, role = iapmeshv1.WarningKind_WARNING_KIND_AUDIT, iapmeshv1.Role_ROLE_AGGREGATOR
 	w := start(t)

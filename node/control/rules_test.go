@@ -13,7 +13,7 @@ import (
 )
 
 // ruleWarnings returns the texts of the rule warnings that the status shows.
-func (w *world) ruleWarnings() (texts []string) {
+func (w *fixture) ruleWarnings() (texts []string) {
 	for _, warning := range w.Warnings(w.t.Context(), w.view()) {
 		if warning.Kind == iapmeshv1.WarningKind_WARNING_KIND_RULE {
 			texts = append(texts, warning.Text)
@@ -22,7 +22,7 @@ func (w *world) ruleWarnings() (texts []string) {
 	return texts
 }
 
-func TestStatusWarnsOfStoredRulesUntilTheyAreGone(t *testing.T) {
+func TestStatusWarnsOfStoredRulesUntilDeleted(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	var text strings.Builder
@@ -30,7 +30,7 @@ func TestStatusWarnsOfStoredRulesUntilTheyAreGone(t *testing.T) {
 		fmt.Fprintf(&text, `@id("p%02d") forbid (principal, action, resource) when { context has tool }; `, i)
 	}
 
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana",
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana",
 		apply(t, fmt.Sprintf("{kind: Policy, name: early, cedar: '%s'}", &text)))))
 	got := w.ruleWarnings()
 	if len(got) != 21 || !strings.HasPrefix(got[0], "Policy/early: p00 reads context.tool") ||
@@ -39,13 +39,13 @@ func TestStatusWarnsOfStoredRulesUntilTheyAreGone(t *testing.T) {
 			got)
 	}
 
-	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Policy", Name: "early"})))
+	must.Do(t, errOf2(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Policy", Name: "early"})))
 	if got := w.ruleWarnings(); len(got) > 0 {
 		t.Errorf("warnings after deleting the policy = %q, want none", got)
 	}
 }
 
-func TestApplyRefusesADenyThatCannotMatchAndWarnsOfAStoredOne(t *testing.T) {
+func TestUnmatchableDenyIsRejectedIfNewAndWarnedIfStored(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	applyRoute := func(fields string) (*control.Applied, error) {
@@ -54,14 +54,14 @@ func TestApplyRefusesADenyThatCannotMatchAndWarnsOfAStoredOne(t *testing.T) {
 	}
 
 	const deny = "deny: [{paths: [/admin/]}]"
-	wantKind(t, "a new value", second(applyRoute("path: /prom, "+deny)), fault.Invalid, `did you mean "/prom/admin/"?`)
+	wantKind(t, "a new value", errOf2(applyRoute("path: /prom, "+deny)), fault.Invalid, `did you mean "/prom/admin/"?`)
 	expired, err := applyRoute(`deny: [{until: "2001-01-01T00:00Z"}]`)
 	must.Do(t, err)
 	if !strings.Contains(fmt.Sprint(expired.Warnings), "this time has passed") {
 		t.Errorf("warnings for an expired rule = %q, want \"this time has passed\"", expired.Warnings)
 	}
 
-	must.Do(t, second(applyRoute(deny)))
+	must.Do(t, errOf2(applyRoute(deny)))
 	if got := w.ruleWarnings(); len(got) > 0 {
 		t.Errorf("warnings while the deny rule can match = %q, want none", got)
 	}

@@ -13,7 +13,7 @@ import (
 )
 
 // shutDown reports clean shutdowns, and waits until they are committed. The clock does not advance.
-func (w *world) shutDown(nodes ...*joiner) {
+func (w *fixture) shutDown(nodes ...*joiner) {
 	w.t.Helper()
 	for _, j := range nodes {
 		w.Reports.HearAuditLogEnd(j.id(), &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Closed: true})
@@ -23,7 +23,7 @@ func (w *world) shutDown(nodes ...*joiner) {
 
 func TestCleanShutdownsDoNotPauseLeaveAfterUnderNextLeader(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	_, nodes := w.fleet("a", 7)
 	stopped, withKilled := nodes[:4], nodes[:5]
@@ -33,7 +33,7 @@ func TestCleanShutdownsDoNotPauseLeaveAfterUnderNextLeader(t *testing.T) {
 	w.configure(func(*control.Config) {})
 	w.start()
 	w.reportFor(leaveAfter+10*time.Second, withKilled...)
-	w.leaveByRule(withKilled...)
+	w.waitLeftByRule(withKilled...)
 	if got := w.unconfirmed(w.view().Revision); !slices.Equal(got, []string{"a-04"}) {
 		t.Errorf("unconfirmed nodes = %v, want only the killed proxy a-04", got)
 	}
@@ -54,7 +54,7 @@ func TestWaitSkipsProxyThatShutDownUntilItReportsAgain(t *testing.T) {
 			r)
 	}
 
-	w.says(nodes[0], before)
+	w.reportsRevision(nodes[0], before)
 	if r := w.Rollout(at); r.AllNodes || len(r.Behind) != 1 || len(r.Unconfirmed) != 0 {
 		t.Errorf("rollout after the restart = %v, want the proxy behind and no longer unconfirmed", r)
 	}
@@ -75,7 +75,7 @@ func TestRegionScaledToZeroLeavesButStaysUnconfirmed(t *testing.T) {
 	}
 
 	w.reportFor(time.Minute, nodes...)
-	w.leaveByRule(nodes...)
+	w.waitLeftByRule(nodes...)
 	if got := w.Rollout(w.view().Revision).Unconfirmed; len(got) != 2 || got[0].Problem != "shut down" {
 		t.Errorf("unconfirmed nodes = %v, want both proxies, because they may have restarted behind a partition", got)
 	}
@@ -88,7 +88,7 @@ func TestProxiesThatMayServeAreListedBeforeStoppedProxies(t *testing.T) {
 	_, nodes := w.fleet("a", 4)
 	stopped, killed := nodes[0], nodes[3]
 	w.reportFor(leaveAfter+10*time.Second, killed)
-	w.leaveByRule(killed)
+	w.waitLeftByRule(killed)
 	w.shutDown(stopped)
 
 	at, err := w.revoke(user, "okta/ana", true)

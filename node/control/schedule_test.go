@@ -17,17 +17,17 @@ import (
 )
 
 // largeMesh is a mesh of many proxies. Its leader runs a round of tasks only when the test triggers one.
-type crowd struct {
-	*world
+type largeMesh struct {
+	*fixture
 	proxies []*joiner
 	next    func(context.Context, bool) ([]string, error)
 }
 
 // newLargeMesh writes the proxies' records directly, and then runs the leader's tasks until nothing is left
 // to do.
-func newCrowd(t testing.TB, proxies, regions int, changes ...func(*control.Config)) *crowd {
+func newLargeMesh(t testing.TB, proxies, regions int, changes ...func(*control.Config)) *largeMesh {
 	t.Helper()
-	w := &crowd{world: newWorld(t)}
+	w := &largeMesh{fixture: newFixture(t)}
 	for _, change := range changes {
 		w.configure(change)
 	}
@@ -61,7 +61,7 @@ func newCrowd(t testing.TB, proxies, regions int, changes ...func(*control.Confi
 	return w
 }
 
-func (w *crowd) round(ticked bool) []string {
+func (w *largeMesh) round(ticked bool) []string {
 	w.t.Helper()
 	ran, err := w.next(w.t.Context(), ticked)
 	must.Do(w.t, err)
@@ -69,7 +69,7 @@ func (w *crowd) round(ticked bool) []string {
 }
 
 // settle runs rounds until every task has run once without making a commit.
-func (w *crowd) settle() {
+func (w *largeMesh) settle() {
 	w.t.Helper()
 	for quiet := 0; quiet <= control.MaxTurn; quiet++ {
 		before := w.view().Revision
@@ -80,11 +80,11 @@ func (w *crowd) settle() {
 	}
 }
 
-func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
+func TestLargeMeshRunsTasksOnlyWhenDue(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	w := newCrowd(t, 300, 2)
+	w := newLargeMesh(t, 300, 2)
 	all, _ := w.Rounds()(t.Context(), true)
 	if ran := w.round(false); len(ran) > 0 {
 		t.Errorf("a round without a tick or a change ran %q, want no tasks", ran)
@@ -128,9 +128,9 @@ func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
 	}
 }
 
-func TestTimeAloneMakesATaskOfALargeMeshRun(t *testing.T) {
+func TestLargeMeshRunsTimeBasedTaskWithoutChanges(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, 200, 1)
+	w := newLargeMesh(t, 200, 1)
 	w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "s-1", At: w.clock.now(),
 		ExpiresAt: w.clock.now().Add(time.Second)}))
 	w.settle()
@@ -149,7 +149,7 @@ func TestTimeAloneMakesATaskOfALargeMeshRun(t *testing.T) {
 func BenchmarkRoundWithNothingDue(b *testing.B) {
 	for _, proxies := range []int{500, 5000} {
 		b.Run(fmt.Sprint(proxies), func(b *testing.B) {
-			w := newCrowd(b, proxies, proxies/25)
+			w := newLargeMesh(b, proxies, proxies/25)
 			before := w.view().Revision
 			loopWithCPUTime(b, func() { w.round(true) })
 			if w.view().Revision != before {

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
+func TestServiceKeyRotatesOnScheduleAndCannotJoinNodes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	day := 24 * time.Hour
@@ -26,7 +26,7 @@ func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
 	forService(unknown)
 	_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", unknown)
 	wantKind(t, "a service that is not defined", err, fault.NotFound, `there is no service "ci-shop"`)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
 
 	secret := w.issue(forService)
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "px", "eu-west").attempt())
@@ -49,10 +49,10 @@ func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
 	wantKind(t, "after the grace period", w.key(secret.ID()).CheckService(w.clock.now()), fault.Denied, "its successor")
 }
 
-func TestTheStatusWarnsBeforeAServicesKeyExpires(t *testing.T) {
+func TestStatusWarnsBeforeServiceKeyExpires(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
 	issue := func(name string, ttl time.Duration) {
 		w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 			r.Name, r.Service, r.Grants, r.MaxUses, r.Ttl = name, "ci-shop", nil, nil, durationpb.New(ttl)

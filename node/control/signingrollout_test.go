@@ -11,7 +11,7 @@ import (
 
 // lagBehindKeys spreads the proxies over the given number of revisions. For each proxy, it returns a key
 // that is one revision ahead of that proxy.
-func (w *crowd) lagBehindKeys(revisions int) (keys []*keyring.SigningKey) {
+func (w *largeMesh) lagBehindKeys(revisions int) (keys []*keyring.SigningKey) {
 	for i, j := range w.proxies {
 		at := w.view().Revision
 		at.Index -= uint64(1 + i%revisions)
@@ -25,7 +25,7 @@ func (w *crowd) lagBehindKeys(revisions int) (keys []*keyring.SigningKey) {
 
 func TestHugeListOfSigningKeysBecomesASummary(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, 100, 1)
+	w := newLargeMesh(t, 100, 1)
 	keys := w.lagBehindKeys(1)[:1]
 	behind := len(w.Rollout(keys[0].Revision).Behind)
 
@@ -41,7 +41,7 @@ func TestHugeListOfSigningKeysBecomesASummary(t *testing.T) {
 // BenchmarkPollOfALaggingRotation lists the session keys of 5,000 nodes that are at 250 different revisions, as
 // "rotate session-keys --wait" does. Budget: 0.5 s.
 func BenchmarkPollOfALaggingRotation(b *testing.B) {
-	w := newCrowd(b, 5000, 200)
+	w := newLargeMesh(b, 5000, 200)
 	keys := w.lagBehindKeys(250)
 	for b.Loop() {
 		w.OfSigningKeys(keys, true)

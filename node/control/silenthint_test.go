@@ -11,16 +11,16 @@ import (
 )
 
 // reportFor advances the clock by d while all nodes, except those in without, report continuously.
-func (w *world) reportFor(d time.Duration, without ...*joiner) {
+func (w *fixture) reportFor(d time.Duration, without ...*joiner) {
 	for ; d > 0; d -= keyring.LiveWithin / 3 {
 		w.clock.advance(min(d, keyring.LiveWithin/3))
 		w.allNodesReport(without...)
 	}
 }
 
-func TestSilentNodesAreMarkedTogether(t *testing.T) {
+func TestSilentNodesAreMarkedInOneCommit(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	features := w.view().FeaturesInUse()
 	first, next, runs := w.joined(w.boot, "a", "eu"), w.joined(w.boot, "b", "eu"), w.joined(w.boot, "c", "eu")

@@ -13,7 +13,7 @@ import (
 
 // A recipient group is a single record, which is rewritten whenever a member joins. Even for a large mesh,
 // it must fit in one commit.
-func TestAnAudienceOfThousandsFitsACommit(t *testing.T) {
+func TestRecipientGroupOfThousandsFitsInOneCommit(t *testing.T) {
 	t.Parallel()
 	const nodes = 2000
 	member, err := seal.GenerateSealingKey()

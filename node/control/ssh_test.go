@@ -25,26 +25,26 @@ import (
 
 // sshFixture is a mesh for tests of SSH CAs. After withRoutes, it has the routes "build" in us-east and
 // "home" in eu-west.
-type sshWorld struct {
-	*regionWorld
+type sshFixture struct {
+	*regionFixture
 	ssh iapmeshv1.SSHServiceServer
 }
 
-func (w *sshWorld) RegisterService(desc *grpc.ServiceDesc, server any) {
+func (w *sshFixture) RegisterService(desc *grpc.ServiceDesc, server any) {
 	if desc == &iapmeshv1.SSHService_ServiceDesc {
 		w.ssh = server.(iapmeshv1.SSHServiceServer)
 	}
 }
 
-func startSSH(t *testing.T) *sshWorld {
+func startSSH(t *testing.T) *sshFixture {
 	t.Helper()
-	w := &sshWorld{regionWorld: startRegions(t)}
+	w := &sshFixture{regionFixture: startRegions(t)}
 	w.Register(w, control.Local{})
 	return w
 }
 
 // allNodesReport makes every trusted node report the current revision and support for all features.
-func (w *sshWorld) allNodesReport() {
+func (w *sshFixture) allNodesReport() {
 	v := w.view()
 	for _, n := range v.Keyring.TrustedNodes() {
 		w.Reports.Set(n.ID,
@@ -53,15 +53,15 @@ func (w *sshWorld) allNodesReport() {
 }
 
 // pass advances the clock by d while all nodes keep reporting support for all features.
-func (w *sshWorld) pass(d time.Duration) {
+func (w *sshFixture) pass(d time.Duration) {
 	for ; d > 0; d -= keyring.ExpireAfter / 2 {
 		w.clock.advance(min(d, keyring.ExpireAfter/2))
 		w.allNodesReport()
 	}
 }
 
-func (w *sshWorld) applyRoute(name, region string) error {
-	return second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, fmt.Sprintf(`
+func (w *sshFixture) applyRoute(name, region string) error {
+	return errOf2(w.Apply(w.t.Context(), "admin/ana", apply(w.t, fmt.Sprintf(`
 kind: Route
 name: %s
 hosts: [%[1]s.ssh.test]
@@ -79,7 +79,7 @@ oidc: {issuer: "https://127.0.0.1:9", client_id: mesh, client_secret: {secret: c
 `, name, region))))
 }
 
-func (w *sshWorld) withRoutes() *sshWorld {
+func (w *sshFixture) withRoutes() *sshFixture {
 	w.t.Helper()
 	w.settings("")
 	must.Do(w.t, w.applyRoute("build", "us-east"))
@@ -89,19 +89,19 @@ func (w *sshWorld) withRoutes() *sshWorld {
 	return w
 }
 
-func (w *sshWorld) ca(route string) *iapmeshv1.GetSSHCAResponse {
+func (w *sshFixture) ca(route string) *iapmeshv1.GetSSHCAResponse {
 	w.t.Helper()
 	resp, err := w.ssh.GetSSHCA(w.t.Context(), &iapmeshv1.GetSSHCARequest{Route: route})
 	must.Do(w.t, err)
 	return resp
 }
 
-func (w *sshWorld) file(route string) string {
+func (w *sshFixture) trustedCAFile(route string) string {
 	w.t.Helper()
 	return w.ca(route).TrustedUserCaKeys
 }
 
-func (w *sshWorld) route(name string) *resource.Route {
+func (w *sshFixture) route(name string) *resource.Route {
 	routes := w.view().Config.Routes
 	return routes[slices.IndexFunc(routes, func(r *resource.Route) bool { return r.Name == name })]
 }
@@ -111,14 +111,14 @@ func sshKeysOf(j *joiner) sshca.Keys {
 }
 
 // signer returns the public key of the CA with which a proxy signs certificates for the route "build".
-func (w *sshWorld) signer(j *joiner) string {
+func (w *sshFixture) signer(j *joiner) string {
 	w.t.Helper()
 	ca, err := sshKeysOf(j).CA(w.view(), w.route("build"))
 	must.Do(w.t, err)
 	return sshca.Line(ca.PublicKey())
 }
 
-func (w *sshWorld) rotateCA(region string, force bool) *iapmeshv1.RotateSSHCAResponse {
+func (w *sshFixture) rotateCA(region string, force bool) *iapmeshv1.RotateSSHCAResponse {
 	w.t.Helper()
 	resp, err := w.ssh.RotateSSHCA(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.RotateSSHCARequest{Region: region, Force: force})
@@ -126,7 +126,7 @@ func (w *sshWorld) rotateCA(region string, force bool) *iapmeshv1.RotateSSHCARes
 	return resp
 }
 
-func (w *sshWorld) sshWarnings() (text string) {
+func (w *sshFixture) sshWarnings() (text string) {
 	for _, warning := range w.Warnings(w.t.Context(), w.view()) {
 		if warning.Kind == iapmeshv1.WarningKind_WARNING_KIND_SSH_CA {
 			text += warning.Text + "\n"
@@ -135,7 +135,7 @@ func (w *sshWorld) sshWarnings() (text string) {
 	return text
 }
 
-func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
+func TestSSHKeysAreCreatedWithFirstSSHRoute(t *testing.T) {
 	t.Parallel()
 	w := startSSH(t)
 	w.settings("")
@@ -148,9 +148,9 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 			err, w.view().FeaturesInUse())
 	}
 
-	wantKind(t, "rotate", second(w.ssh.RotateSSHCA(t.Context(), &iapmeshv1.RotateSSHCARequest{})),
+	wantKind(t, "rotate", errOf2(w.ssh.RotateSSHCA(t.Context(), &iapmeshv1.RotateSSHCARequest{})),
 		fault.NotFound, "no SSH CA")
-	wantKind(t, "get", second(w.ssh.GetSSHCA(t.Context(), &iapmeshv1.GetSSHCARequest{Route: "build"})),
+	wantKind(t, "get", errOf2(w.ssh.GetSSHCA(t.Context(), &iapmeshv1.GetSSHCARequest{Route: "build"})),
 		fault.NotFound, "no route")
 	w.revokeNode(old)
 
@@ -165,20 +165,20 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 		t.Errorf("GetSSHCA before any proxy = %v, want two keys and a warning that us-east has no proxy", first)
 	}
 
-	wantKind(t, "another region signs", second(sshKeysOf(eu).CA(w.view(), w.route("build"))),
+	wantKind(t, "another region signs", errOf2(sshKeysOf(eu).CA(w.view(), w.route("build"))),
 		fault.Unavailable, "has no proxy")
 	us, only := w.proxyIn("us-east", "us-1"), newJoiner(t, narrow, "us-2", "us-east")
 	only.body.Features = feature.All().Names()
-	must.Do(t, second(w.Provision.Join(t.Context(), only.attempt())))
+	must.Do(t, errOf2(w.Provision.Join(t.Context(), only.attempt())))
 	for _, j := range []*joiner{us, only} {
-		if key := w.signer(j); !strings.Contains(first.TrustedUserCaKeys, key) || strings.Contains(w.file("home"), key) {
+		if key := w.signer(j); !strings.Contains(first.TrustedUserCaKeys, key) || strings.Contains(w.trustedCAFile("home"), key) {
 			t.Errorf("%s signs with %s, want that key in the file for build (%q) and not in the file for home (%q)",
-				j.body.Name, key, first.TrustedUserCaKeys, w.file("home"))
+				j.body.Name, key, first.TrustedUserCaKeys, w.trustedCAFile("home"))
 		}
 	}
-	if w.file("build") != first.TrustedUserCaKeys || w.signer(us) == w.signer(only) || w.sshWarnings() != "" {
+	if w.trustedCAFile("build") != first.TrustedUserCaKeys || w.signer(us) == w.signer(only) || w.sshWarnings() != "" {
 		t.Errorf("after the joins: CA file = %q, warnings = %q; want the file unchanged, no warnings, and a separate CA per selector",
-			w.file("build"), w.sshWarnings())
+			w.trustedCAFile("build"), w.sshWarnings())
 	}
 
 	// The host key must also be readable without the proxies' group, which a private proxy does not receive.
@@ -195,29 +195,29 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 	selects("b*")
 	if len(w.ca("build").Keys) != 3 || !strings.Contains(w.sshWarnings(), "servers behind build need") {
 		t.Errorf("after adding a selector: CA file = %q, warnings = %q; want three keys and a warning to update the servers",
-			w.file("build"), w.sshWarnings())
+			w.trustedCAFile("build"), w.sshWarnings())
 	}
 
 	must.Do(t, w.applyRoute("any", ""))
-	if all := w.ca("any"); !strings.Contains(all.TrustedUserCaKeys, w.file("home")) ||
+	if all := w.ca("any"); !strings.Contains(all.TrustedUserCaKeys, w.trustedCAFile("home")) ||
 		!strings.Contains(all.TrustedUserCaKeys, w.signer(us)) || len(all.Warnings) != 1 {
 		t.Errorf("GetSSHCA for a route without a region = %v, want the CAs of both regions and one warning", all)
 	}
 
 	// A private proxy serves only the upstreams that name its region, whatever its selector covers.
-	trusted := w.file("any")
+	trusted := w.trustedCAFile("any")
 	plant := newJoiner(t, w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "*"
 	}), "plant-1", "plant")
 	plant.body.Features = feature.All().Names()
-	must.Do(t, second(w.Provision.Join(t.Context(), plant.attempt())))
+	must.Do(t, errOf2(w.Provision.Join(t.Context(), plant.attempt())))
 
 	must.Do(t, w.applyRoute("press", "plant"))
-	press := w.file("press")
+	press := w.trustedCAFile("press")
 	if ca, err := sshKeysOf(plant).CA(w.view(), w.route("press")); err != nil ||
-		!strings.Contains(press, sshca.Line(ca.PublicKey())) || w.file("any") != trusted {
+		!strings.Contains(press, sshca.Line(ca.PublicKey())) || w.trustedCAFile("any") != trusted {
 		t.Errorf("route in a private region: error %v, its CA file %q, file of the route without a region %q; want the private proxy's CA only in the first",
-			err, press, w.file("any"))
+			err, press, w.trustedCAFile("any"))
 	}
 }
 
@@ -225,12 +225,12 @@ func TestSSHCARotation(t *testing.T) {
 	t.Parallel()
 	w := startSSH(t)
 	us, leaving := w.proxyIn("us-east", "us-1"), w.proxyIn("us-east", "us-2")
-	before, home, old := w.withRoutes().ca("build"), w.file("home"), w.signer(us)
+	before, home, old := w.withRoutes().ca("build"), w.trustedCAFile("home"), w.signer(us)
 
-	must.Do(t, second2(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
+	must.Do(t, errorOf3(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Force: true})))
 	w.pass(48 * time.Hour)
-	if w.settled(); w.file("build") != before.TrustedUserCaKeys {
+	if w.settled(); w.trustedCAFile("build") != before.TrustedUserCaKeys {
 		t.Fatal("RotateSigningKeys changed the SSH CA, want it unchanged")
 	}
 
@@ -240,34 +240,34 @@ func TestSSHCARotation(t *testing.T) {
 		t.Fatalf("RotateSSHCA = %v, and repeated = %v; want the same next CA both times, for route build only", next, again)
 	}
 
-	both := w.file("build")
-	must.Do(t, second(w.Provision.Leave(t.Context(), leaving.id())))
+	both := w.trustedCAFile("build")
+	must.Do(t, errOf2(w.Provision.Leave(t.Context(), leaving.id())))
 	w.pass(keyring.SSHOverlap - time.Minute)
-	if w.settled(); w.signer(us) != old || w.file("build") != both || !strings.Contains(w.sshWarnings(), "starts signing at") {
+	if w.settled(); w.signer(us) != old || w.trustedCAFile("build") != both || !strings.Contains(w.sshWarnings(), "starts signing at") {
 		t.Fatalf("during the overlap: CA file = %q, warnings = %q; want both CAs listed, the old one signing, and a warning with the switch time",
-			w.file("build"), w.sshWarnings())
+			w.trustedCAFile("build"), w.sshWarnings())
 	}
 
 	w.pass(time.Minute)
 	w.eventually("the next CA signs", func() bool { w.allNodesReport(); return w.signer(us) != old })
-	if w.file("build") != both || !strings.Contains(both, w.signer(us)) || w.sshWarnings() != "" {
+	if w.trustedCAFile("build") != both || !strings.Contains(both, w.signer(us)) || w.sshWarnings() != "" {
 		t.Errorf("after the overlap: CA file = %q, warnings = %q; want both CAs still listed and no warnings",
-			w.file("build"), w.sshWarnings())
+			w.trustedCAFile("build"), w.sshWarnings())
 	}
 
 	w.pass(2 * time.Hour)
 	w.eventually("the old CA is destroyed",
 		func() bool { return w.view().Keyring.Secrets[usGroup+"/"+before.Keys[0].Kid] == nil })
-	if strings.Contains(w.file("build"), old) || w.file("home") != home {
+	if strings.Contains(w.trustedCAFile("build"), old) || w.trustedCAFile("home") != home {
 		t.Errorf("final CA files: build %q, home %q; want the old CA removed from build, and home unchanged",
-			w.file("build"), w.file("home"))
+			w.trustedCAFile("build"), w.trustedCAFile("home"))
 	}
 
 	// Only the CA of eu-west is old enough for the schedule. --force then activates that next CA, which the
 	// servers may already trust.
 	w.settings("ssh_ca_rotation: 48h")
 	w.eventually("the schedule has created a next CA for eu-west", func() bool { return len(w.ca("home").Keys) == 2 })
-	both, old = w.file("home"), w.signer(us)
+	both, old = w.trustedCAFile("home"), w.signer(us)
 	if len(w.ca("build").Keys) != 1 {
 		t.Error("the schedule rotated a CA that is only two hours old")
 	}
@@ -277,7 +277,7 @@ func TestSSHCARotation(t *testing.T) {
 		!strings.Contains(both, now.TrustedUserCaKeys) || now.HostKey != before.HostKey {
 		t.Errorf("CA of home after --force = %v, want only the prepared CA and an unchanged host key", now)
 	}
-	if file := w.file("build"); strings.Contains(file, old) || !strings.Contains(file, w.signer(us)) {
+	if file := w.trustedCAFile("build"); strings.Contains(file, old) || !strings.Contains(file, w.signer(us)) {
 		t.Errorf("CA file of build after --force = %q, want the old CA replaced by a new one", file)
 	}
 	if n := len(w.auditLog.with(audit.KindRevocation, "action", "revoke.signing_key")); n != 2 {
@@ -285,17 +285,17 @@ func TestSSHCARotation(t *testing.T) {
 	}
 }
 
-func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
+func TestRevokingProxyReplacesItsSSHCA(t *testing.T) {
 	t.Parallel()
-	for name, first := range map[string]func(*sshWorld, *joiner) error{
+	for name, first := range map[string]func(*sshFixture, *joiner) error{
 		"active": nil,
-		"left": func(w *sshWorld, j *joiner) error {
+		"left": func(w *sshFixture, j *joiner) error {
 			w.leaves(j)
 			w.outlastDeparture(j)
 			return nil
 		},
-		"quarantined": func(w *sshWorld, j *joiner) error {
-			return second(w.Provision.QuarantineNode(txn.WithCaller(w.t.Context(), "admin/ana"),
+		"quarantined": func(w *sshFixture, j *joiner) error {
+			return errOf2(w.Provision.QuarantineNode(txn.WithCaller(w.t.Context(), "admin/ana"),
 				&iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "in doubt"}))
 		},
 	} {
@@ -303,10 +303,10 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 			t.Parallel()
 			w := startSSH(t)
 			us, stolen := w.proxyIn("us-east", "us-1"), w.proxyIn("us-east", "us-2")
-			before, home := w.withRoutes().ca("build"), w.file("home")
+			before, home := w.withRoutes().ca("build"), w.trustedCAFile("home")
 			if first != nil {
 				must.Do(t, first(w, stolen))
-				if w.settled(); w.opens(stolen, usGroup) || w.file("build") != before.TrustedUserCaKeys {
+				if w.settled(); w.opens(stolen, usGroup) || w.trustedCAFile("build") != before.TrustedUserCaKeys {
 					t.Fatal("before the revocation, want the proxy out of its recipient group and the CA file unchanged")
 				}
 				w.pass(time.Minute)
@@ -332,7 +332,7 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 			if kept := now.Keys[0].Kid == next; kept != (first != nil) {
 				t.Errorf("next CA kept = %t, want it kept only if the proxy lost access before the CA was created", kept)
 			}
-			if w.file("home") != home || now.HostKey != before.HostKey ||
+			if w.trustedCAFile("home") != home || now.HostKey != before.HostKey ||
 				!strings.Contains(w.sshWarnings(), "servers behind build need") {
 				t.Errorf("warnings = %q, want one about route build, with the host key and the other region's CA file unchanged",
 					w.sshWarnings())
@@ -352,37 +352,37 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 	}
 }
 
-func TestRevokingAControlNodeReplacesAllSSHCAs(t *testing.T) {
+func TestRevokingControlNodeReplacesAllSSHCAs(t *testing.T) {
 	t.Parallel()
 	w := startSSH(t).withRoutes()
 	stolen := w.joinedUpgraded("ctl-2", iapmeshv1.Role_ROLE_CONTROL)
 	w.joinedUpgraded("ctl-3", iapmeshv1.Role_ROLE_CONTROL)
 	w.settled()
-	build, home := w.file("build"), w.file("home")
+	build, home := w.trustedCAFile("build"), w.trustedCAFile("home")
 
 	revoked, err := w.revocations.Revoke(t.Context(),
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: stolen.id()})
 	must.Do(t, err)
-	if now := w.file("build") + w.file("home"); strings.Contains(now, build) || strings.Contains(now, home) ||
+	if now := w.trustedCAFile("build") + w.trustedCAFile("home"); strings.Contains(now, build) || strings.Contains(now, home) ||
 		!slices.Equal(revoked.SshRoutes, []string{"build", "home"}) {
 		t.Errorf("CA files = %q, affected routes = %v; want new CAs for both build and home", now, revoked.SshRoutes)
 	}
 }
 
-func TestARestoreKeepsTheSSHCA(t *testing.T) {
+func TestRestoreKeepsCurrentSSHCA(t *testing.T) {
 	t.Parallel()
 	w := startSSH(t)
 	us := w.proxyIn("us-east", "us-1")
 	snapshot := w.withRoutes().saved()
 	w.rotateCA("us-east", true)
-	file, home := w.file("build"), w.file("home")
+	file, home := w.trustedCAFile("build"), w.trustedCAFile("home")
 
-	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(snapshot))))
+	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(snapshot))))
 	w.settled() // the restore has quarantined all proxies at this point
 	w.confirm()
 	w.settled()
 
-	if w.file("build") != file || w.file("home") != home || !strings.Contains(file, w.signer(us)) {
-		t.Errorf("CA files after the restore: build %q, home %q; want both unchanged", w.file("build"), w.file("home"))
+	if w.trustedCAFile("build") != file || w.trustedCAFile("home") != home || !strings.Contains(file, w.signer(us)) {
+		t.Errorf("CA files after the restore: build %q, home %q; want both unchanged", w.trustedCAFile("build"), w.trustedCAFile("home"))
 	}
 }

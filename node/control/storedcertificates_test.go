@@ -28,12 +28,12 @@ func serverCertificate(hosts ...string) certtest.Certificate {
 
 func consoleAt(host string) string { return "console: {hosts: [" + host + "], owners: [sso/admins]}" }
 
-func (w *regionWorld) settingsRequest(fields ...string) *iapmeshv1.ApplyRequest {
+func (w *regionFixture) settingsRequest(fields ...string) *iapmeshv1.ApplyRequest {
 	fields = append(fields, `kind: Settings, name: mesh, issuer: "https://auth.test", sign_in_host: auth.test`)
 	return apply(w.t, "{"+strings.Join(fields, ", ")+"}\n---\n"+ssoProvider)
 }
 
-func (w *regionWorld) applySettings(fields ...string) (*control.Applied, error) {
+func (w *regionFixture) applySettings(fields ...string) (*control.Applied, error) {
 	return w.Apply(w.t.Context(), "admin/ana", w.settingsRequest(fields...))
 }
 
@@ -44,7 +44,7 @@ func wantWarningWith(t *testing.T, applied *control.Applied, text string) {
 	}
 }
 
-func TestInvalidCertificateIsRefusedInEitherOrder(t *testing.T) {
+func TestInvalidCertificateIsRejectedByApplyAndSetSecret(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	good, other := serverCertificate("app.test"), serverCertificate("other.test")
@@ -76,7 +76,7 @@ func TestInvalidCertificateIsRefusedInEitherOrder(t *testing.T) {
 	} {
 		must.Get(w.applySettings(console))
 		must.Do(t, w.setSecret("apps", []byte(c.value)))
-		wantKind(t, name+", newly named", second(w.applySettings(console, appsCertificate)), fault.Invalid, c.says)
+		wantKind(t, name+", newly named", errOf2(w.applySettings(console, appsCertificate)), fault.Invalid, c.says)
 
 		must.Do(t, w.setSecret("apps", []byte(good.KeyPEM+good.PEM)))
 		must.Get(w.applySettings(console, appsCertificate))
@@ -129,7 +129,7 @@ func TestExpiredCertificateBlocksNoOtherChange(t *testing.T) {
 	wantWarningWith(t, applied, "secret apps: it expired at")
 
 	must.Get(w.applySettings())
-	wantKind(t, "naming it again", second(w.applySettings(appsCertificate)), fault.Invalid, "it expired at")
+	wantKind(t, "naming it again", errOf2(w.applySettings(appsCertificate)), fault.Invalid, "it expired at")
 
 	undo := w.settingsRequest(appsCertificate)
 	undo.Via = confighistory.ViaUndo
@@ -140,7 +140,7 @@ func TestLastCopyOfCertificateCannotBeDeleted(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	value := serverCertificate("app.test").WithKey()
-	deleteGlobal := func() error { return second(w.DeleteSecret(t.Context(), "admin/ana", "apps")) }
+	deleteGlobal := func() error { return errOf2(w.DeleteSecret(t.Context(), "admin/ana", "apps")) }
 	must.Do(t, w.setSecret("apps", []byte(value)))
 	must.Get(w.applySettings(appsCertificate))
 
@@ -166,11 +166,11 @@ func TestCertificateForPrivateRegionIsRefused(t *testing.T) {
 	must.Get(w.applySettings("certificates: [{secret: early}]"))
 	w.issue(private)
 
-	wantKind(t, "replaced", second(w.set("early", "plant", value)), fault.Invalid, "private region")
+	wantKind(t, "replaced", errOf2(w.set("early", "plant", value)), fault.Invalid, "private region")
 	wantWarningWith(t, must.Get(w.applySettings("certificates: [{secret: early}]")), "private region")
 
 	must.Get(w.set("apps", "plant", value))
-	wantKind(t, "newly named", second(w.applySettings(appsCertificate)), fault.Invalid, "private region")
+	wantKind(t, "newly named", errOf2(w.applySettings(appsCertificate)), fault.Invalid, "private region")
 }
 
 func TestRevocationNamesExposedCertificates(t *testing.T) {
@@ -229,8 +229,8 @@ func TestEditorCannotUseStoredCertificate(t *testing.T) {
 		t.Fatal("the owner's Settings name no certificate")
 	}
 
-	w.outOfBounds(second(w.applies(shopRoute("web", "secret_headers: {X-Key: apps}"))), "secret_headers")
-	wantKind(t, "Settings", second(w.applies(settingsWith(""))), fault.Denied, "Settings")
+	w.wantOutOfBounds(errOf2(w.applies(shopRoute("web", "secret_headers: {X-Key: apps}"))), "secret_headers")
+	wantKind(t, "Settings", errOf2(w.applies(settingsWith(""))), fault.Denied, "Settings")
 
 	_, err := asEditor(w, iapmeshv1.ConfigService_SetSecret_FullMethodName, w.api.SetSecret,
 		&iapmeshv1.SetSecretRequest{Name: "apps", Value: []byte(serverCertificate("shop.test").WithKey())})

@@ -18,13 +18,13 @@ import (
 )
 
 // silence advances the clock while all nodes except the dead ones report.
-func (w *crowd) silence(dead ...*joiner) {
+func (w *largeMesh) silence(dead ...*joiner) {
 	w.clock.advance(2 * keyring.LiveWithin)
 	w.allNodesReport(dead...)
 }
 
 // addFormer writes the records of proxies that left long ago.
-func (w *crowd) addFormer(count int) {
+func (w *largeMesh) addFormer(count int) {
 	puts := make([]store.Entry, count)
 	for i := range puts {
 		n := *w.node(w.proxies[0])
@@ -36,7 +36,7 @@ func (w *crowd) addFormer(count int) {
 	}
 }
 
-func (w *crowd) statusFor(req *iapmeshv1.GetStatusRequest) *iapmeshv1.Status {
+func (w *largeMesh) statusFor(req *iapmeshv1.GetStatusRequest) *iapmeshv1.Status {
 	w.t.Helper()
 	s, err := w.StatusFor(w.t.Context(), req)
 	must.Do(w.t, err)
@@ -53,9 +53,9 @@ func subjectsOf(s *iapmeshv1.Status, kind string) (out []string) {
 	return out
 }
 
-func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
+func TestStatusSummaryOmitsHealthyProxies(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, 60, 20)
+	w := newLargeMesh(t, 60, 20)
 	w.addFormer(7)
 	w.silence(w.proxies[0], w.proxies[1], w.proxies[21], w.proxies[41]) // one of region-0, and all of region-1
 	w.Reports.Set(w.proxies[2].id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision),
@@ -98,14 +98,14 @@ func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
 }
 
 // newMeshWithMetrics returns a large mesh and the registry that holds its leader's metrics.
-func watchedCrowd(t testing.TB, proxies, regions int) (*crowd, *prometheus.Registry) {
+func newMeshWithMetrics(t testing.TB, proxies, regions int) (*largeMesh, *prometheus.Registry) {
 	registry := prometheus.NewRegistry()
-	return newCrowd(t, proxies, regions, func(c *control.Config) { c.Registerer = registry }), registry
+	return newLargeMesh(t, proxies, regions, func(c *control.Config) { c.Registerer = registry }), registry
 }
 
 func TestWarningsDoNotGrowWithDeadNodes(t *testing.T) {
 	t.Parallel()
-	w, registry := watchedCrowd(t, 60, 12)
+	w, registry := newMeshWithMetrics(t, 60, 12)
 	w.silence(append(w.proxies, w.firstNode)...)
 
 	complete, summary := w.statusFor(nil), w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true})
@@ -140,9 +140,9 @@ func warningSeries(t *testing.T, registry *prometheus.Registry) map[string][]flo
 	return series
 }
 
-func TestASmallMeshMergesDeadNodesExceptInItsCompleteStatus(t *testing.T) {
+func TestSmallMeshMergesNodeWarningsExceptInFullStatus(t *testing.T) {
 	t.Parallel()
-	w, registry := watchedCrowd(t, 49, 1)
+	w, registry := newMeshWithMetrics(t, 49, 1)
 	w.addFormer(3)
 	w.silence(w.proxies[:5]...)
 	if got := subjectsOf(w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true}), "node_down"); len(got) != 5 {
@@ -176,7 +176,7 @@ func TestASmallMeshMergesDeadNodesExceptInItsCompleteStatus(t *testing.T) {
 // BenchmarkStatusOfALargeMesh uses a mesh with 5,000 proxies in 200 regions. 200 of the proxies are down,
 // and another 36,500 have left.
 func BenchmarkStatusOfALargeMesh(b *testing.B) {
-	w, registry := watchedCrowd(b, 5000, 200)
+	w, registry := newMeshWithMetrics(b, 5000, 200)
 	w.addFormer(36500)
 	w.silence(w.proxies[:200]...)
 	for _, req := range []*iapmeshv1.GetStatusRequest{{Summary: true}, {OmitGone: true}, {}} {
@@ -186,5 +186,5 @@ func BenchmarkStatusOfALargeMesh(b *testing.B) {
 			b.ReportMetric(float64(len(encoded)), "bytes")
 		})
 	}
-	b.Run("scrape", func(b *testing.B) { loopWithCPUTime(b, func() { must.Do(b, second(registry.Gather())) }) })
+	b.Run("scrape", func(b *testing.B) { loopWithCPUTime(b, func() { must.Do(b, errOf2(registry.Gather())) }) })
 }

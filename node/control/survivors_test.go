@@ -20,14 +20,14 @@ import (
 )
 
 // addControl joins a control node with a key of its own.
-func (w *world) addControl(name string) *joiner {
+func (w *fixture) addControl(name string) *joiner {
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}
 	})
 	return w.joined(key, name, "us-east", iapmeshv1.Role_ROLE_CONTROL)
 }
 
-func (w *world) mustRestore(in restore.Input) *iapmeshv1.RestorationStatus {
+func (w *fixture) mustRestore(in restore.Input) *iapmeshv1.RestorationStatus {
 	w.t.Helper()
 	status, _, err := w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(in))
 	must.Do(w.t, err)
@@ -41,9 +41,9 @@ func replaceRecord(in *restore.Input, e store.Entry) {
 }
 
 // startWithOneVoter starts a mesh on Raft in which only the leader votes.
-func startWithOneVoter(t *testing.T) (*world, *electorate) {
-	w := newWorld(t)
-	e := &electorate{members: map[string]rollout.Voter{}}
+func startWithOneVoter(t *testing.T) (*fixture, *fakeVoters) {
+	w := newFixture(t)
+	e := &fakeVoters{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	return w.start(), e
@@ -51,9 +51,9 @@ func startWithOneVoter(t *testing.T) (*world, *electorate) {
 
 func TestRestoreKeepsControlNodesThatBothStatesTrust(t *testing.T) {
 	t.Parallel()
-	type edit func(w *world, j *joiner) store.Entry
+	type edit func(w *fixture, j *joiner) store.Entry
 	node := func(change func(*keyring.Node)) edit {
-		return func(w *world, j *joiner) store.Entry {
+		return func(w *fixture, j *joiner) store.Entry {
 			n := *w.node(j)
 			change(&n)
 			return state.PutNode(&n)
@@ -61,7 +61,7 @@ func TestRestoreKeepsControlNodesThatBothStatesTrust(t *testing.T) {
 	}
 	inState := func(s keyring.NodeState) edit { return node(func(n *keyring.Node) { n.State = s }) }
 	keyRevoked := func(cascade keyring.Cascade) edit {
-		return func(w *world, j *joiner) store.Entry {
+		return func(w *fixture, j *joiner) store.Entry {
 			k := *w.key(j.secret.ID())
 			k.State, k.Cascade, k.RevokedAt = keyring.KeyRevoked, cascade, w.clock.now()
 			return state.PutKey(&k)
@@ -81,7 +81,7 @@ func TestRestoreKeepsControlNodesThatBothStatesTrust(t *testing.T) {
 		"cascade-kill":       {keyRevoked(keyring.CascadeKill), false},
 		"other-identity":     {node(func(n *keyring.Node) { n.PublicKey = public(newKey(t)) }), false},
 		"other-role":         {node(func(n *keyring.Node) { n.Roles = []keyring.Role{keyring.RoleProxy} }), false},
-		"other-sealing-key": {func(w *world, j *joiner) store.Entry {
+		"other-sealing-key": {func(w *fixture, j *joiner) store.Entry {
 			return node(func(n *keyring.Node) { n.SealingPublicKey = w.firstNode.sealing.PublicKey() })(w, j)
 		}, false},
 	}
@@ -140,7 +140,7 @@ func TestConfirmationExcludesKeptControlNode(t *testing.T) {
 	}
 	digest := w.mustRestore(w.saved()).ListDigest
 	confirm := func(except ...string) error {
-		return second(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, except, false))
+		return errOf2(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, except, false))
 	}
 
 	for _, name := range []string{"founder", "voter-2"} {
@@ -168,15 +168,15 @@ func TestConfirmationExcludesKeptControlNode(t *testing.T) {
 
 func TestReportedRevocationStopsKeptControlNode(t *testing.T) {
 	t.Parallel()
-	for name, report := range map[string]func(*world, restore.Input, *joiner, []keyring.Denial){
-		"from a proxy": func(w *world, saved restore.Input, proxy *joiner, denials []keyring.Denial) {
+	for name, report := range map[string]func(*fixture, restore.Input, *joiner, []keyring.Denial){
+		"from a proxy": func(w *fixture, saved restore.Input, proxy *joiner, denials []keyring.Denial) {
 			w.mustRestore(saved)
-			req := tells(w.t, proxy.id(), proxy.node, 2, [32]byte{1}, denials...)
-			must.Do(w.t, second(w.Restores.ReportDenials(w.t.Context(), req, [32]byte{1})))
+			req := denialReport(w.t, proxy.id(), proxy.node, 2, [32]byte{1}, denials...)
+			must.Do(w.t, errOf2(w.Restores.ReportDenials(w.t.Context(), req, [32]byte{1})))
 		},
-		"in a repeated restore": func(w *world, saved restore.Input, proxy *joiner, denials []keyring.Denial) {
+		"in a repeated restore": func(w *fixture, saved restore.Input, proxy *joiner, denials []keyring.Denial) {
 			isProxy := func(e store.Entry) bool { return e.Key == state.NodePath(proxy.id()) }
-			w.engine.setSpoil(func(txn store.Txn) (bool, error) {
+			w.engine.setCommitHook(func(txn store.Txn) (bool, error) {
 				if slices.ContainsFunc(txn.Puts, isProxy) {
 					return false, fault.New(fault.Internal, "interrupted")
 				}
@@ -184,7 +184,7 @@ func TestReportedRevocationStopsKeptControlNode(t *testing.T) {
 			})
 			_, _, err := w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(saved))
 			wantKind(w.t, "the first attempt", err, fault.Internal, "interrupted")
-			w.engine.setSpoil(nil)
+			w.engine.setCommitHook(nil)
 
 			saved.Reported = denials
 			w.mustRestore(saved)
@@ -236,7 +236,7 @@ func TestRestoreRefusesToQuarantineLastPossibleLeader(t *testing.T) {
 	withStandby, _ := startWithOneVoter(t)
 	withStandby.addControl("standby") // it cannot be elected
 
-	for name, w := range map[string]*world{"etcd": start(t), "Raft": withStandby} {
+	for name, w := range map[string]*fixture{"etcd": start(t), "Raft": withStandby} {
 		saved, leader := w.saved(), *w.node(w.firstNode)
 		leader.State = keyring.NodeQuarantined
 		replaceRecord(&saved, state.PutNode(&leader))

@@ -28,7 +28,7 @@ import (
 const usedToken = "the token has admitted another node"
 
 // tokenMesh is a mesh with the provisioning key "pods", which requires a token from a workload platform.
-type pods struct {
+type tokenMesh struct {
 	*churn
 	platform *platformtest.Platform
 }
@@ -41,9 +41,9 @@ func demandToken(p *platformtest.Platform) func(*iapmeshv1.IssueKeyRequest) {
 	}
 }
 
-func startPods(t *testing.T, adjust func(*iapmeshv1.IssueKeyRequest)) *pods {
+func startPods(t *testing.T, adjust func(*iapmeshv1.IssueKeyRequest)) *tokenMesh {
 	t.Helper()
-	p := &pods{startChurn(t), platformtest.Start(t)}
+	p := &tokenMesh{startChurn(t), platformtest.Start(t)}
 	p.secret = p.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		demandToken(p.platform)(r)
 		if adjust != nil {
@@ -53,20 +53,22 @@ func startPods(t *testing.T, adjust func(*iapmeshv1.IssueKeyRequest)) *pods {
 	return p
 }
 
-func (p *pods) token() string {
+func (p *tokenMesh) token() string {
 	return p.platform.Pod("iapmesh:join:pods@mesh.test", p.clock.now(), nil)
 }
 
-func (p *pods) pod(token string) *joiner {
+func (p *tokenMesh) pod(token string) *joiner {
 	p.count++
 	j := newJoiner(p.t, p.secret, fmt.Sprint("pod-", p.count), "eu-west")
 	j.body.Features, j.body.Token = feature.All().Names(), token
 	return j
 }
 
-func (p *pods) join(j *joiner) error { return second(p.Provision.Join(p.t.Context(), j.attempt())) }
+func (p *tokenMesh) join(j *joiner) error {
+	return errOf2(p.Provision.Join(p.t.Context(), j.attempt()))
+}
 
-func (p *pods) rotate() {
+func (p *tokenMesh) rotate() {
 	next, err := keyring.GenerateKey(p.pin, nil)
 	must.Do(p.t, err)
 	_, _, _, err = p.Provision.RotateKey(p.t.Context(), "admin/ana", &iapmeshv1.RotateKeyRequest{Key: p.secret.ID(),
@@ -76,7 +78,7 @@ func (p *pods) rotate() {
 }
 
 // recordsOfKey returns the details of the key's join audit records that have the given decision.
-func (p *pods) recordsOfKey(decision string) (details []map[string]string) {
+func (p *tokenMesh) recordsOfKey(decision string) (details []map[string]string) {
 	p.auditLog.mu.Lock()
 	defer p.auditLog.mu.Unlock()
 	for _, r := range p.auditLog.records {
@@ -87,7 +89,7 @@ func (p *pods) recordsOfKey(decision string) (details []map[string]string) {
 	return details
 }
 
-func TestWithoutItsTokenAKeyChangesAndTellsNothing(t *testing.T) {
+func TestJoinWithoutValidTokenChangesAndRevealsNothing(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	real := p.pod(p.token())
@@ -143,7 +145,7 @@ func TestWithoutItsTokenAKeyChangesAndTellsNothing(t *testing.T) {
 	}
 }
 
-func TestATokenAdmitsOneNode(t *testing.T) {
+func TestJoinTokenAdmitsOnlyOneNode(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)
 	token := p.token()
@@ -167,14 +169,14 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 		}
 	}
 	refuses("while its node is there")
-	must.Do(t, second(p.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: first.id()})))
+	must.Do(t, errOf2(p.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: first.id()})))
 	refuses("after its node was deleted")
 
 	p.enable(feature.FormerNodes)
 	p.write(state.PutFormer(p.node(first)))
 	at, err := p.engine.Commit(t.Context(), store.Txn{Deletes: []string{state.NodePath(first.id())}})
 	must.Do(t, err)
-	must.Do(t, second(p.source.WaitRevision(t.Context(), at)))
+	must.Do(t, errOf2(p.source.WaitRevision(t.Context(), at)))
 	refuses("of a former node")
 
 	if refused := p.recordsOfKey("refused"); len(refused) != 1+3 || refused[1]["vouched_for"] != platformtest.Subject {
@@ -189,7 +191,7 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 	must.Do(t, p.join(p.pod(p.token())))
 }
 
-func TestOnlyJoinsWaitForTheIssuer(t *testing.T) {
+func TestIssuerOutageAffectsOnlyJoins(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)
 	p.platform.Down.Store(true)
@@ -202,7 +204,7 @@ func TestOnlyJoinsWaitForTheIssuer(t *testing.T) {
 
 	p.platform.Down.Store(true)
 	asked := p.platform.Requests.Load()
-	must.Do(t, second(p.Provision.Confirm(t.Context(), pod.id())))
+	must.Do(t, errOf2(p.Provision.Confirm(t.Context(), pod.id())))
 	p.pass(2 * time.Hour)
 	p.settled()
 	if !p.node(pod).Trusted() || p.platform.Requests.Load() != asked || len(p.recordsOfKey("refused")) > 0 {
@@ -211,7 +213,7 @@ func TestOnlyJoinsWaitForTheIssuer(t *testing.T) {
 	}
 }
 
-func TestNodesRaceForOneToken(t *testing.T) {
+func TestConcurrentJoinsWithOneTokenAdmitOneNode(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)
 	token := p.token()
@@ -238,12 +240,12 @@ func TestNodesRaceForOneToken(t *testing.T) {
 	}
 }
 
-func TestANodeThatJoinsAnewWaitsForItsNextToken(t *testing.T) {
+func TestRejoiningNodeNeedsFreshToken(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)
 	former := p.pod(p.token())
 	must.Do(t, p.join(former))
-	must.Do(t, second(p.Provision.Confirm(t.Context(), former.id())))
+	must.Do(t, errOf2(p.Provision.Confirm(t.Context(), former.id())))
 	left, err := keyring.LeaveByRule(*p.node(former), 0, p.clock.now())
 	must.Do(t, err)
 	p.write(state.PutNode(&left))
@@ -258,7 +260,7 @@ func TestANodeThatJoinsAnewWaitsForItsNextToken(t *testing.T) {
 	must.Do(t, p.join(next))
 }
 
-func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
+func TestRotationAndApprovalKeepTokenRule(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) {
 		r.NeedsApproval, r.Rotator, r.RotateEvery = true, "founder", durationpb.New(time.Minute)
@@ -285,7 +287,7 @@ func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: p.secret.ID(), SuccessorPublicKey: next.PublicKey()})
 	wantKind(t, "a proposal", err, fault.Denied, "awaits an administrator")
 	approve(next.ID())
-	must.Do(t, second(p.Provision.CompleteRotation(t.Context(), p.firstNode.id(),
+	must.Do(t, errOf2(p.Provision.CompleteRotation(t.Context(), p.firstNode.id(),
 		&iapmeshv1.CompleteRotationRequest{KeyId: p.secret.ID(), SuccessorId: next.ID()})))
 
 	p.secret = next
@@ -293,7 +295,7 @@ func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
 	must.Do(t, p.join(p.pod(p.token())))
 }
 
-func TestARestoreKeepsRulesAndUsedTokens(t *testing.T) {
+func TestRestoreKeepsTokenRulesAndUsedTokens(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)
 	saved := p.saved()
@@ -320,9 +322,9 @@ func TestARestoreKeepsRulesAndUsedTokens(t *testing.T) {
 	must.Do(t, p.join(p.pod(p.token())))
 }
 
-func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
+func TestTokenRuleRequiresUpgradedNodes(t *testing.T) {
 	t.Parallel()
-	w, platform := newWorld(t), platformtest.Start(t)
+	w, platform := newFixture(t), platformtest.Start(t)
 	w.configure(func(c *control.Config) { c.Features = feature.All() })
 	w.start().runs(w.firstNode, feature.All().Of("0.3"))
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)), Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}
@@ -346,7 +348,7 @@ func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
 
 	old := newJoiner(t, w.boot, "old", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
 	old.body.Features = feature.All().Of("0.3")
-	wantKind(t, "a control node of 0.3", second(w.Provision.Join(t.Context(), old.attempt())), fault.Conflict, "join-tokens")
+	wantKind(t, "a control node of 0.3", errOf2(w.Provision.Join(t.Context(), old.attempt())), fault.Conflict, "join-tokens")
 
 	stored := state.PutKey(w.key(keyring.KeyID(req.TokenPublicKey)))
 	sent := &iapmeshv1.ProvisioningKey{}
@@ -356,7 +358,7 @@ func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
 	}
 }
 
-func TestATokenLeavesScopeLineageAndCascadesAsTheyAre(t *testing.T) {
+func TestTokenKeyKeepsScopeLineageAndCascade(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) { r.Regions = []string{"eu-west"} })
 	pod := p.pod(p.token())

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestTheWholeConfigurationMayNotGrowPastItsLimit(t *testing.T) {
+func TestConfigurationCannotGrowPastTotalSizeLimit(t *testing.T) {
 	t.Parallel()
 	spec := make([]byte, 512<<10)
 	routes := func(n int) map[resource.Ref]resource.Document {

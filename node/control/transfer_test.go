@@ -15,10 +15,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
+func TestLeadershipTransfersOnlyToLiveVoter(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	e := &electorate{members: map[string]rollout.Voter{}}
+	w := newFixture(t)
+	e := &fakeVoters{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
@@ -59,8 +59,8 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 			t.Errorf("%s: TransferLeadership = %v, %v; want the current leader", name, resp, err)
 		}
 	}
-	if len(e.lead) != 0 {
-		t.Errorf("leadership was transferred to %v, want no transfer", e.lead)
+	if len(e.transfers) != 0 {
+		t.Errorf("leadership was transferred to %v, want no transfer", e.transfers)
 	}
 
 	for _, to := range []string{"", "far"} {
@@ -68,10 +68,10 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 			t.Errorf("transfer to %q failed: %v", to, err)
 		}
 	}
-	if !slices.Equal(e.lead, []string{near.id(), far.id()}) ||
+	if !slices.Equal(e.transfers, []string{near.id(), far.id()}) ||
 		len(w.auditLog.with("admin", "action", "control.transfer")) != 2 {
 		t.Errorf("leadership went to %v, want near (least behind) and then far; audit records = %v, want 2",
-			e.lead, w.auditLog.with("admin", "action", "control.transfer"))
+			e.transfers, w.auditLog.with("admin", "action", "control.transfer"))
 	}
 
 	w.clock.advance(keyring.LiveWithin + time.Second)

@@ -32,7 +32,7 @@ func samlNamed(name, more string) string {
 }
 
 // applies advances the clock by a minute, applies yaml and returns the warnings.
-func (w *world) applies(yaml string) string {
+func (w *fixture) applies(yaml string) string {
 	w.t.Helper()
 	hasKey := w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.SecretSAML] != nil
 	if strings.Contains(yaml, "\nsaml:") && !hasKey {
@@ -46,7 +46,7 @@ func (w *world) applies(yaml string) string {
 }
 
 // idWarnings returns the status warnings about user IDs, one per line.
-func (w *world) idWarnings() (text string) {
+func (w *fixture) idWarnings() (text string) {
 	for _, warning := range w.Warnings(w.t.Context(), w.view()) {
 		if warning.Kind == iapmeshv1.WarningKind_WARNING_KIND_USER_IDS {
 			text += warning.Text + "\n"
@@ -55,7 +55,7 @@ func (w *world) idWarnings() (text string) {
 	return text
 }
 
-func (w *world) wantIDWarnings(when string, want ...string) {
+func (w *fixture) wantIDWarnings(when string, want ...string) {
 	w.t.Helper()
 	got := w.idWarnings()
 	if strings.Count(got, "\n") != len(want) ||
@@ -64,26 +64,26 @@ func (w *world) wantIDWarnings(when string, want ...string) {
 	}
 }
 
-func (w *world) knows(users ...identity.Identity) {
+func (w *fixture) setKnownUsers(users ...identity.Identity) {
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) { return users, nil }
 }
 
-func (w *world) blocks(account string, addresses ...*iapmeshv1.BlockedAddress) keyring.BlockedAddresses {
+func (w *fixture) blocks(account string, addresses ...*iapmeshv1.BlockedAddress) keyring.BlockedAddresses {
 	w.t.Helper()
 	w.clock.advance(time.Minute)
-	must.Do(w.t, second2(w.Provision.Revoke(w.t.Context(), "admin/ana",
+	must.Do(w.t, errorOf3(w.Provision.Revoke(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: user, Value: account, Block: true, Addresses: addresses})))
 	return w.view().Keyring.Blocked(account).Addresses
 }
 
-func startUpgraded(t *testing.T) *world {
+func startUpgraded(t *testing.T) *fixture {
 	t.Helper()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
 	return w
 }
 
-func TestWhichChangesOfAProviderWarn(t *testing.T) {
+func TestProviderChangesThatAlterUserIDsWarn(t *testing.T) {
 	t.Parallel()
 	oidc := func(fields string) string { return "kind: IdentityProvider\nname: corp\noidc: {" + fields + "}\n---\n" }
 	const issuer, google = "issuer: 'https://127.0.0.1:1', ", "issuer: 'https://accounts.google.com', "
@@ -114,10 +114,10 @@ func TestWhichChangesOfAProviderWarn(t *testing.T) {
 	}
 }
 
-func TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt(t *testing.T) {
+func TestUserIDWarningLastsUntilResolved(t *testing.T) {
 	t.Parallel()
 	w := startUpgraded(t)
-	w.knows(identity.Identity{Subject: "corp/bob", Email: "bob@example.com"})
+	w.setKnownUsers(identity.Identity{Subject: "corp/bob", Email: "bob@example.com"})
 	w.applies(idSettings + samlNamed("corp", "") + idRoute)
 	w.blocks("corp/ana")
 	w.blocks("corp/bob")
@@ -137,10 +137,10 @@ func TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt(t *testing.T) {
 	w.applies(zones("unrelated"))
 	w.blocks("corp/ana", &iapmeshv1.BlockedAddress{Email: "ana@example.com"})
 	w.wantIDWarnings("after a new block", want[1:]...)
-	w.knows(identity.Identity{Subject: "corp/eve", AuthTime: w.clock.now()})
+	w.setKnownUsers(identity.Identity{Subject: "corp/eve", AuthTime: w.clock.now()})
 	w.wantIDWarnings("after the denied account has signed in", want[1])
 
-	w.knows()
+	w.setKnownUsers()
 	w.applies(strings.Replace(idRoute, "corp/eve", "corp/eve, corp/7-eve", 1))
 	w.wantIDWarnings("after a change of the deny", want[1])
 
@@ -152,14 +152,14 @@ func TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt(t *testing.T) {
 	w.wantIDWarnings("after 30 days")
 }
 
-func TestAProviderThatIsDeletedAndCreatedAgainWarnsOfIDs(t *testing.T) {
+func TestRecreatedProviderWarnsAboutUserIDs(t *testing.T) {
 	t.Parallel()
 	w := startUpgraded(t)
 	w.applies(idSettings + samlNamed("corp", "") + samlNamed("new", ""))
 	w.blocks("corp/ana", &iapmeshv1.BlockedAddress{Email: "ana@example.com"})
 
 	w.clock.advance(time.Minute)
-	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "IdentityProvider", Name: "corp"})))
+	must.Do(t, errOf2(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "IdentityProvider", Name: "corp"})))
 	w.wantIDWarnings("without the provider", "--all-providers")
 
 	if said := w.applies(samlNamed("corp", ", subject_attribute: uid")); !strings.Contains(said, "subject_attribute") {
@@ -168,10 +168,10 @@ func TestAProviderThatIsDeletedAndCreatedAgainWarnsOfIDs(t *testing.T) {
 	w.wantIDWarnings("with other settings", "saml.subject_attribute changed")
 }
 
-func TestOneAddressWithTwoIDsWarns(t *testing.T) {
+func TestEmailAddressWithTwoUserIDsWarns(t *testing.T) {
 	t.Parallel()
 	w := startUpgraded(t)
-	w.knows(identity.Identity{Subject: "corp/eve", Email: "eve@example.com"},
+	w.setKnownUsers(identity.Identity{Subject: "corp/eve", Email: "eve@example.com"},
 		identity.Identity{Subject: "corp/7-eve", Email: "Eve@example.com"},
 		identity.Identity{Subject: "corp/8", UnverifiedEmail: "eve@example.com"})
 
@@ -189,7 +189,7 @@ func TestOneAddressWithTwoIDsWarns(t *testing.T) {
 	w.wantIDWarnings("with both blocked")
 }
 
-func TestWhichAddressesABlockGets(t *testing.T) {
+func TestBlockRecordsUsersEmailAddresses(t *testing.T) {
 	t.Parallel()
 	w := startUpgraded(t)
 	want := func(got keyring.BlockedAddresses, text string) {
@@ -204,19 +204,19 @@ func TestWhichAddressesABlockGets(t *testing.T) {
 	for i := range keyring.MaxSpared + 2 {
 		known = append(known, identity.Identity{Subject: fmt.Sprint("corp/", i), Email: "nobody@example.com"})
 	}
-	w.knows(known...)
+	w.setKnownUsers(known...)
 	want(w.blocks("corp/mallory"), "[{bob@example.com false [corp/bob]}]")
 	want(w.blocks("corp/eve"), "[]")
 	want(w.blocks("corp/1"), "[]")
 
 	// The colleague with the same address is no longer among the known users, and the blocked user has signed
 	// in with a new ID at an older node.
-	w.knows(identity.Identity{Subject: "corp/mallory-2", Email: "bob@example.com"})
+	w.setKnownUsers(identity.Identity{Subject: "corp/mallory-2", Email: "bob@example.com"})
 	want(w.blocks("corp/mallory", &iapmeshv1.BlockedAddress{AllProviders: true}), "[{bob@example.com true [corp/bob]}]")
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) { return nil, errors.New("no disk") }
 	want(w.blocks("corp/ana", &iapmeshv1.BlockedAddress{Email: "ana@example.com"}), "[]")
 
-	err := second2(w.Provision.Revoke(t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: user, Value: "corp/x",
+	err := errorOf3(w.Provision.Revoke(t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: user, Value: "corp/x",
 		Block: true, Addresses: []*iapmeshv1.BlockedAddress{{Email: "a\tb"}}}))
 	wantKind(t, "a tab in an address", err, fault.Invalid, "control characters")
 	if used := w.view().FeaturesInUse(); len(used) > 0 {
@@ -225,14 +225,14 @@ func TestWhichAddressesABlockGets(t *testing.T) {
 }
 
 // writtenByAnOlderRelease deletes the NameID defaults record, which releases 0.2 and 0.3 do not write.
-func (w *world) writtenByAnOlderRelease() {
+func (w *fixture) writtenByAnOlderRelease() {
 	w.t.Helper()
 	at, err := w.engine.Commit(w.t.Context(), store.Txn{Deletes: []string{state.PathNameIDDefaults}})
 	must.Do(w.t, err)
-	must.Do(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
+	must.Do(w.t, errOf2(w.source.WaitRevision(w.t.Context(), at)))
 }
 
-func (w *world) wantUnspecified(when string, v *state.View, want ...string) {
+func (w *fixture) wantUnspecified(when string, v *state.View, want ...string) {
 	w.t.Helper()
 	for _, name := range []string{"corp", "during", "later"} {
 		if got := v.AsksUnspecified(name); got != slices.Contains(want, name) {
@@ -241,7 +241,7 @@ func (w *world) wantUnspecified(when string, v *state.View, want ...string) {
 	}
 }
 
-func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
+func TestMeshUpgradedFrom02KeepsSAMLNameIDFormat(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.applies(idSettings + samlNamed("corp", "") + idRoute)
@@ -277,13 +277,13 @@ func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
 	fresh := w.view().NameIDDefaults(w.clock.now())
 	fresh.Unspecified = []string{"during"} // as if corp had been deleted before the upgrade
 	w.write(state.PutNameIDDefaults(fresh))
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana",
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana",
 		&iapmeshv1.ApplyRequest{Delete: []string{"IdentityProvider/corp", "Route/payroll"}})))
-	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.wantUnspecified("after the restore of a snapshot of 0.2", w.view(), "corp", "during")
 }
 
-func TestAMeshThatHasRun03KeepsItsIDs(t *testing.T) {
+func TestMeshUpgradedFrom03KeepsUserIDs(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Of("0.3"))

@@ -63,7 +63,7 @@ func TestVoterChanges(t *testing.T) {
 }
 
 // The test tries every mesh of up to four control nodes in three regions, and random meshes of up to ten.
-func TestVoterPlanIsSafeAndEndsOdd(t *testing.T) {
+func TestVoterPlanIsSafeAndEndsWithOddCount(t *testing.T) {
 	t.Parallel()
 	var kinds []string
 	for _, region := range "abc" {

@@ -24,21 +24,21 @@ import (
 
 // fakeVoters is an in-memory Raft configuration that records removals and leadership transfers. The real
 // Raft store in these tests has no other process that could vote.
-type electorate struct {
-	mu      sync.Mutex
-	members map[string]rollout.Voter // guarded by mu
-	removed []string                 // IDs of the servers that the leader removed; guarded by mu
-	lead    []string                 // IDs of the servers that leadership was transferred to; guarded by mu
+type fakeVoters struct {
+	mu        sync.Mutex
+	members   map[string]rollout.Voter // guarded by mu
+	removed   []string                 // IDs of the servers that the leader removed; guarded by mu
+	transfers []string                 // IDs of the servers that leadership was transferred to; guarded by mu
 }
 
-func (e *electorate) Servers(context.Context) ([]rollout.Voter, error) {
+func (e *fakeVoters) Servers(context.Context) ([]rollout.Voter, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return slices.SortedFunc(maps.Values(e.members),
 		func(a, b rollout.Voter) int { return cmp.Compare(a.ID, b.ID) }), nil
 }
 
-func (e *electorate) set(id, address string, voter bool) error {
+func (e *fakeVoters) set(id, address string, voter bool) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.members[id] = rollout.Voter{ID: id, Address: address, Voter: voter}
@@ -46,18 +46,18 @@ func (e *electorate) set(id, address string, voter bool) error {
 }
 
 // AddNonvoter does not demote an existing voter, just like Raft.
-func (e *electorate) AddNonvoter(_ context.Context, id, address string) error {
+func (e *fakeVoters) AddNonvoter(_ context.Context, id, address string) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.members[id] = rollout.Voter{ID: id, Address: address, Voter: e.members[id].Voter}
 	return nil
 }
 
-func (e *electorate) AddVoter(_ context.Context, id, address string) error {
+func (e *fakeVoters) AddVoter(_ context.Context, id, address string) error {
 	return e.set(id, address, true)
 }
 
-func (e *electorate) RemoveServer(_ context.Context, id string) error {
+func (e *fakeVoters) RemoveServer(_ context.Context, id string) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	delete(e.members, id)
@@ -65,31 +65,31 @@ func (e *electorate) RemoveServer(_ context.Context, id string) error {
 	return nil
 }
 
-func (e *electorate) revokedAt() []string {
+func (e *fakeVoters) removedServers() []string {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return slices.Clone(e.removed)
 }
 
-func (e *electorate) TransferLeadershipTo(_ context.Context, id, _ string) error {
+func (e *fakeVoters) TransferLeadershipTo(_ context.Context, id, _ string) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.lead = append(e.lead, id)
+	e.transfers = append(e.transfers, id)
 	return nil
 }
 
 // votes reports whether a node is in the Raft configuration, and whether it is a voter.
-func (e *electorate) votes(j *joiner) (member, voter bool) {
+func (e *fakeVoters) votes(j *joiner) (member, voter bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	v, ok := e.members[j.id()]
 	return ok, v.Voter
 }
 
-func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
+func TestControlNodesArePromotedWhenSteadyAndInOddNumbers(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	e := &electorate{members: map[string]rollout.Voter{}}
+	w := newFixture(t)
+	e := &fakeVoters{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters = e })
 	w.start()
@@ -117,7 +117,7 @@ func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
 
 	// One of three active voters can be revoked, which also removes it from Raft. Revoking a second one would
 	// lose the quorum.
-	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "control-2"})))
 	w.eventually("the revoked node is removed from Raft", func() bool { m, _ := e.votes(second); return !m })
 	_, _, err := w.Provision.Revoke(t.Context(), "admin/ana",
@@ -126,10 +126,10 @@ func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
 }
 
 // The waiting period before a promotion starts again whenever the candidate stops reporting.
-func TestAnUnsteadyCandidateDoesNotVote(t *testing.T) {
+func TestUnsteadyControlNodeIsNotPromoted(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	e := &electorate{members: map[string]rollout.Voter{}}
+	w := newFixture(t)
+	e := &fakeVoters{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters = e })
 	w.start()
@@ -151,19 +151,19 @@ func TestAnUnsteadyCandidateDoesNotVote(t *testing.T) {
 }
 
 // laggingStore is a store whose watch delivers the initial state and then blocks until resume is closed.
-type behind struct {
-	*watched
-	goOn  chan struct{}
-	asked atomic.Bool // whether Sync was called
+type laggingStore struct {
+	*hookedStore
+	resume chan struct{}
+	synced atomic.Bool // whether Sync was called
 }
 
-func (b *behind) Watch(ctx context.Context, after store.Revision) iter.Seq2[store.Change, error] {
+func (b *laggingStore) Watch(ctx context.Context, after store.Revision) iter.Seq2[store.Change, error] {
 	return func(yield func(store.Change, error) bool) {
 		first := true
-		for change, err := range b.watched.Watch(ctx, after) {
+		for change, err := range b.hookedStore.Watch(ctx, after) {
 			if !first {
 				select {
-				case <-b.goOn:
+				case <-b.resume:
 				case <-ctx.Done():
 				}
 			}
@@ -174,22 +174,22 @@ func (b *behind) Watch(ctx context.Context, after store.Revision) iter.Seq2[stor
 	}
 }
 
-func (b *behind) Sync(ctx context.Context) (store.Revision, error) {
-	b.asked.Store(true)
-	return b.watched.Sync(ctx)
+func (b *laggingStore) Sync(ctx context.Context) (store.Revision, error) {
+	b.synced.Store(true)
+	return b.hookedStore.Sync(ctx)
 }
 
 // A new leader's view may not yet include nodes that are already in the Raft configuration. The leader must
 // not remove them.
-func TestANewLeaderWhoseViewLagsPutsNobodyOut(t *testing.T) {
+func TestNewLeaderWithStaleViewRemovesNoVoter(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	e := &electorate{members: map[string]rollout.Voter{}}
+	w := newFixture(t)
+	e := &fakeVoters{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters = e })
 
 	config := w.config
-	late := &behind{watched: w.engine, goOn: make(chan struct{})}
+	late := &laggingStore{hookedStore: w.engine, resume: make(chan struct{})}
 	config.Store, config.Source = late, state.NewSource(late, slog.New(slog.DiscardHandler))
 	w.run(config.Source.Run)
 	w.eventually("the lagging view is loaded", func() bool { return config.Source.Load() != nil })
@@ -202,11 +202,11 @@ func TestANewLeaderWhoseViewLagsPutsNobodyOut(t *testing.T) {
 	w.Controller = control.New(config)
 	defer w.lead(w.Controller)()
 	w.eventually("the new leader has synced its store or removed a server",
-		func() bool { return late.asked.Load() || len(e.revokedAt()) > 0 })
+		func() bool { return late.synced.Load() || len(e.removedServers()) > 0 })
 
-	close(late.goOn)
+	close(late.resume)
 	w.settled()
-	if out := e.revokedAt(); len(out) != 0 {
+	if out := e.removedServers(); len(out) != 0 {
 		t.Errorf("the new leader removed the servers %v, want none removed", out)
 	}
 }

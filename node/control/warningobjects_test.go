@@ -13,14 +13,14 @@ import (
 )
 
 // warningsWithCode returns the warnings in the status summary that have the given code.
-func (w *world) warningsWithCode(code string) []*iapmeshv1.Warning {
+func (w *fixture) warningsWithCode(code string) []*iapmeshv1.Warning {
 	status := must.Get(w.StatusFor(w.t.Context(), &iapmeshv1.GetStatusRequest{Summary: true}))
 	return slices.DeleteFunc(status.Warnings, func(a *iapmeshv1.Warning) bool { return a.Code != code })
 }
 
 // wantObjects checks that exactly one warning has the given code, and that its objects of the given kind
 // are want.
-func (w *world) wantObjects(code string, kind diag.Kind, want ...string) {
+func (w *fixture) wantObjects(code string, kind diag.Kind, want ...string) {
 	w.t.Helper()
 	got := w.warningsWithCode(code)
 	if len(got) != 1 || got[0].Incomplete ||

@@ -11,7 +11,7 @@ import (
 func TestRolloutOfLargeMeshIsSentLessOften(t *testing.T) {
 	t.Parallel()
 	f := newBusyFleet(t, 500)
-	f.runFor(time.Second, allReport) // the reports have no revision, so all nodes are behind
+	f.runFor(time.Second, everyProxyReports) // the reports have no revision, so all nodes are behind
 
 	began, sent, enough := time.Now(), 0, errors.New("enough")
 	err := f.WatchRollout(t.Context(), f.view().Revision, true, func(*iapmeshv1.Rollout) error {

@@ -28,8 +28,8 @@ const hookedRootYAML = "{kind: TemporaryGroup, name: root, requesters: [okta/eng
 
 // chatFixture is a mesh with the temporary groups fire and root, which share a webhook to a fake chat
 // service. Messages are sent only during a call of advanceAndSend.
-type chatWorld struct {
-	*requestWorld
+type chatFixture struct {
+	*requestFixture
 	sender *webhook.Sender
 	reply  func(w http.ResponseWriter, message string) // if nil, the chat service accepts every message
 
@@ -37,9 +37,9 @@ type chatWorld struct {
 	posted   []string // the messages that were accepted
 }
 
-func startChat(t *testing.T) *chatWorld {
+func startChat(t *testing.T) *chatFixture {
 	t.Helper()
-	w := &chatWorld{requestWorld: startRequests(t)}
+	w := &chatFixture{requestFixture: startRequests(t)}
 	w.applies(hookedRootYAML)
 	w.setURL("https://chat.invalid/T0PSECRET")
 	w.restart()
@@ -47,7 +47,7 @@ func startChat(t *testing.T) *chatWorld {
 }
 
 // RoundTrip implements the fake chat service.
-func (w *chatWorld) RoundTrip(r *http.Request) (*http.Response, error) {
+func (w *chatFixture) RoundTrip(r *http.Request) (*http.Response, error) {
 	message, _ := io.ReadAll(r.Body)
 	response := httptest.NewRecorder()
 	if w.reply != nil {
@@ -60,7 +60,7 @@ func (w *chatWorld) RoundTrip(r *http.Request) (*http.Response, error) {
 	return response.Result(), nil
 }
 
-func (w *chatWorld) refuses(status int, reason, retryAfter string) {
+func (w *chatFixture) refuses(status int, reason, retryAfter string) {
 	w.reply = func(r http.ResponseWriter, _ string) {
 		r.Header().Set("Retry-After", retryAfter)
 		http.Error(r, reason, status)
@@ -68,17 +68,17 @@ func (w *chatWorld) refuses(status int, reason, retryAfter string) {
 }
 
 // restart replaces the sender with a new one, which has only the stored state, as after a leader change.
-func (w *chatWorld) restart() {
+func (w *chatFixture) restart() {
 	w.sender = webhook.New(webhook.Config{Writer: w.Writer, Secrets: w.config.Secrets, Client: &http.Client{Transport: w}})
 }
 
-func (w *chatWorld) setURL(address string) {
+func (w *chatFixture) setURL(address string) {
 	w.t.Helper()
-	must.Do(w.t, second(w.Secrets.SetSecret(w.t.Context(), "admin/ana", "chat", []byte(address))))
+	must.Do(w.t, errOf2(w.Secrets.SetSecret(w.t.Context(), "admin/ana", "chat", []byte(address))))
 }
 
 // advanceAndSend advances the clock by d and runs the sender until nothing is due.
-func (w *chatWorld) after(d time.Duration) {
+func (w *chatFixture) advanceAndSend(d time.Duration) {
 	w.t.Helper()
 	w.clock.advance(d)
 	for before := -1; before != w.attempts; {
@@ -90,7 +90,7 @@ func (w *chatWorld) after(d time.Duration) {
 }
 
 // wantPosted checks that the new messages contain the given texts, one per message and in order.
-func (w *chatWorld) wantPosted(texts ...string) {
+func (w *chatFixture) wantPosted(texts ...string) {
 	w.t.Helper()
 	if !slices.EqualFunc(w.posted, texts, strings.Contains) {
 		w.t.Fatalf("messages posted to the chat = %q, want %q", w.posted, texts)
@@ -100,7 +100,7 @@ func (w *chatWorld) wantPosted(texts ...string) {
 
 // wantWarnings checks that the webhook warnings contain the given texts, one per warning and ordered by
 // group.
-func (w *chatWorld) wantWarnings(texts ...string) {
+func (w *chatFixture) wantWarnings(texts ...string) {
 	w.t.Helper()
 	got := w.sender.Warnings(w.view())
 	if !slices.EqualFunc(got, texts, func(a *iapmeshv1.Warning, text string) bool { return strings.Contains(a.Text, text) }) {
@@ -108,14 +108,14 @@ func (w *chatWorld) wantWarnings(texts ...string) {
 	}
 }
 
-func (w *chatWorld) wantNothingStored() {
+func (w *chatFixture) wantNothingStored() {
 	w.t.Helper()
-	if ids, failures := w.toTell(), w.view().WebhookFailures(); len(ids) > 0 || len(failures) > 0 {
+	if ids, failures := w.pendingWebhooks(), w.view().WebhookFailures(); len(ids) > 0 || len(failures) > 0 {
 		w.t.Fatalf("stored messages = %q and failures = %v, want none", ids, failures)
 	}
 }
 
-func (w *chatWorld) test(group string) *iapmeshv1.TestWebhookResponse {
+func (w *chatFixture) testWebhook(group string) *iapmeshv1.TestWebhookResponse {
 	w.t.Helper()
 	resp, err := webhook.Admin{Sender: w.sender}.TestWebhook(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.TestWebhookRequest{Group: group})
@@ -123,7 +123,7 @@ func (w *chatWorld) test(group string) *iapmeshv1.TestWebhookResponse {
 	return resp
 }
 
-func TestWebhookMessageAndWarningSurviveTheLeader(t *testing.T) {
+func TestWebhookMessagesAndWarningsSurviveLeaderChange(t *testing.T) {
 	t.Parallel()
 	w := startChat(t)
 	features := w.view().FeaturesInUse()
@@ -136,10 +136,10 @@ func TestWebhookMessageAndWarningSurviveTheLeader(t *testing.T) {
 		t.Error("the request and its webhook message were written in different commits, want one commit")
 	}
 
-	w.after(0)
+	w.advanceAndSend(0)
 	failed := w.written(state.PrefixWebhookFailure + "fire")
 	for range 600 {
-		w.after(time.Second)
+		w.advanceAndSend(time.Second)
 	}
 
 	if w.attempts != 24 || w.written(state.PrefixWebhookFailure+"fire") != failed {
@@ -153,18 +153,18 @@ func TestWebhookMessageAndWarningSurviveTheLeader(t *testing.T) {
 	w.restart()
 	w.wantWarnings(`410 and the reason "channel_is_archived". Not delivered yet: 1 message, 1 of them about EMERGENCY`, "root is failing")
 	w.reply = nil
-	w.after(0)
+	w.advanceAndSend(0)
 	w.wantPosted(emergency, ordinary)
 	w.wantNothingStored()
 }
 
-func TestWebhookTellsTheOutcome(t *testing.T) {
+func TestWebhookPostsOutcomeOfRequest(t *testing.T) {
 	t.Parallel()
 	w := startChat(t)
 	w.applies(strings.Replace(hookedRootYAML, "max:", "approvals: 2, max:", 1))
 	posted := func(want string) {
 		t.Helper()
-		w.after(time.Minute)
+		w.advanceAndSend(time.Minute)
 		for i, message := range w.posted {
 			w.posted[i] = strings.ReplaceAll(message, "\u200b", "")
 			if strings.Contains(message, "disk") {
@@ -182,7 +182,7 @@ func TestWebhookTellsTheOutcome(t *testing.T) {
 
 	w.refuses(http.StatusBadGateway, "", "")
 	must.Do(t, w.answer("cem", id, approve))
-	w.after(0)
+	w.advanceAndSend(0)
 	w.restart()
 	w.reply = nil
 	posted("Approved by bob@example.com and cem@example.com: ana@example.com gets root for 30 minutes.")
@@ -211,28 +211,28 @@ func TestWebhookObeysRetryAfter(t *testing.T) {
 	w := startChat(t)
 	w.refuses(http.StatusTooManyRequests, "rate_limited", "120")
 	ordinary := w.asks("root", time.Hour)
-	w.after(0)
+	w.advanceAndSend(0)
 	w.wantWarnings("The receiver asked not to retry before")
 
 	w.reply = nil
 	emergency := w.asks("fire", time.Hour)
-	w.after(time.Minute)
+	w.advanceAndSend(time.Minute)
 
 	w.restart()
-	w.after(59 * time.Second)
+	w.advanceAndSend(59 * time.Second)
 	w.wantPosted()
-	w.after(time.Second)
+	w.advanceAndSend(time.Second)
 	w.wantPosted(emergency, ordinary)
 	w.wantWarnings()
 }
 
-func TestWebhookMessagesOutOfDate(t *testing.T) {
+func TestWebhookSkipsOutdatedRequestMessages(t *testing.T) {
 	t.Parallel()
 	w := startChat(t)
 	w.refuses(http.StatusInternalServerError, "", "")
 	for user, to := range map[string]iapmeshv1.AccessRequestState{"bob": refuse, "ana": withdraw} {
 		id := w.asks("root", time.Hour)
-		w.after(time.Minute)
+		w.advanceAndSend(time.Minute)
 		must.Do(t, w.answer(user, id, to))
 	}
 	must.Do(t, w.answer("bob", w.asks("root", time.Hour), approve))
@@ -241,33 +241,33 @@ func TestWebhookMessagesOutOfDate(t *testing.T) {
 
 	w.reply = nil
 	w.pass(25 * time.Hour)
-	w.after(0)
+	w.advanceAndSend(0)
 	if all := strings.Join(w.posted, "\n"); len(w.posted) != 4 || strings.Contains(all, " requests ") ||
 		!strings.Contains(w.posted[0], "EMERGENCY ACCESS") || strings.Count(all, "the outcome dates from") != 3 {
 		t.Errorf("want the emergency message followed by three late outcomes, got: %s", all)
 	}
-	if got := w.toTell(); !slices.Equal(got, []string{expired}) {
+	if got := w.pendingWebhooks(); !slices.Equal(got, []string{expired}) {
 		t.Errorf("stored messages = %q, want only the one for the request that expired", got)
 	}
 
 	w.pass(24 * time.Hour)
 	w.run(w.service.Run)
 	w.eventually("the requests are deleted", func() bool { return !w.view().HasAccessRequests() })
-	w.after(0)
+	w.advanceAndSend(0)
 	w.wantNothingStored()
 }
 
-func TestWhatEndsTheWarningOfAWebhook(t *testing.T) {
+func TestWebhookWarningClearsAfterSuccessOrReconfiguration(t *testing.T) {
 	t.Parallel()
-	for name, end := range map[string]func(w *chatWorld){
-		"a message of another group": func(w *chatWorld) { w.asks("fire", time.Hour) },
-		"another URL":                func(w *chatWorld) { w.setURL("https://chat.invalid/other") },
-		"another format": func(w *chatWorld) {
+	for name, end := range map[string]func(w *chatFixture){
+		"a message of another group": func(w *chatFixture) { w.asks("fire", time.Hour) },
+		"another URL":                func(w *chatFixture) { w.setURL("https://chat.invalid/other") },
+		"another format": func(w *chatFixture) {
 			w.applies(strings.Replace(hookedRootYAML, "chat", "chat, format: teams", 1))
 		},
-		"no webhook": func(w *chatWorld) { w.applies(rootYAML) },
-		"a test": func(w *chatWorld) {
-			if resp := w.test("root"); !resp.Accepted || resp.Status != http.StatusOK || resp.Format != "slack" {
+		"no webhook": func(w *chatFixture) { w.applies(rootYAML) },
+		"a test": func(w *chatFixture) {
+			if resp := w.testWebhook("root"); !resp.Accepted || resp.Status != http.StatusOK || resp.Format != "slack" {
 				w.t.Errorf("TestWebhook = %v, want it accepted with status 200 in the slack format", resp)
 			}
 			w.wantPosted("This is a test message")
@@ -277,27 +277,27 @@ func TestWhatEndsTheWarningOfAWebhook(t *testing.T) {
 			t.Parallel()
 			w := startChat(t)
 			w.refuses(http.StatusNotFound, "no_service", "")
-			if resp := w.test("root"); resp.Accepted || !strings.Contains(resp.Reason, "no_service") {
+			if resp := w.testWebhook("root"); resp.Accepted || !strings.Contains(resp.Reason, "no_service") {
 				t.Errorf("TestWebhook = %v, want it rejected with the reason no_service", resp)
 			}
 
 			w.refuses(http.StatusForbidden, "invalid_token", "")
 			w.setURL("https://chat.invalid/wrong")
-			w.after(0)
+			w.advanceAndSend(0)
 			w.reply = nil
-			w.after(time.Hour)
+			w.advanceAndSend(time.Hour)
 			w.wantPosted()
 			w.wantWarnings(`"invalid_token". No messages are queued`)
 
 			end(w)
-			w.after(0)
+			w.advanceAndSend(0)
 			w.wantWarnings()
 			w.wantNothingStored()
 		})
 	}
 }
 
-func TestWebhookWithoutAURL(t *testing.T) {
+func TestInvalidWebhookURLWarnsAndHoldsMessages(t *testing.T) {
 	t.Parallel()
 	w := startChat(t)
 	const says = "the secret chat is not a URL that begins with https://"
@@ -311,16 +311,16 @@ func TestWebhookWithoutAURL(t *testing.T) {
 	}
 
 	id := w.asks("fire", time.Hour)
-	w.after(time.Minute)
+	w.advanceAndSend(time.Minute)
 	w.wantWarnings("EMERGENCY", says)
 
 	w.setURL("https://chat.invalid/T0PSECRET")
-	w.after(0)
+	w.advanceAndSend(0)
 	w.wantPosted(id)
 	w.wantWarnings()
 }
 
-func TestARefusedMessageBlocksNoOther(t *testing.T) {
+func TestRejectedWebhookMessageDoesNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	w := startChat(t)
 	refused, other := w.asks("fire", time.Hour), w.asks("root", time.Hour)
@@ -330,28 +330,28 @@ func TestARefusedMessageBlocksNoOther(t *testing.T) {
 		}
 	}
 
-	w.after(0)
-	w.after(time.Second)
+	w.advanceAndSend(0)
+	w.advanceAndSend(time.Second)
 	w.wantPosted(other)
 	w.wantWarnings("EMERGENCY")
 }
 
-func TestAMessageIsNotRepeatedWhileCommitsFail(t *testing.T) {
+func TestWebhookMessageIsNotResentWhileCommitsFail(t *testing.T) {
 	t.Parallel()
 	w := startChat(t)
 	id := w.asks("fire", time.Hour)
 
-	w.engine.setSpoil(func(store.Txn) (bool, error) { return false, errors.New("the disk is full") })
-	w.after(0)
-	w.after(time.Minute)
+	w.engine.setCommitHook(func(store.Txn) (bool, error) { return false, errors.New("the disk is full") })
+	w.advanceAndSend(0)
+	w.advanceAndSend(time.Minute)
 
-	w.engine.setSpoil(nil)
-	w.after(time.Minute)
+	w.engine.setCommitHook(nil)
+	w.advanceAndSend(time.Minute)
 	w.wantPosted(id)
 	w.wantNothingStored()
 }
 
-func TestAnEmergencyMessageIsDroppedOnlyWithARecord(t *testing.T) {
+func TestDroppedEmergencyMessageIsAudited(t *testing.T) {
 	t.Parallel()
 	w := startChat(t)
 	w.refuses(http.StatusInternalServerError, "", "")
@@ -361,7 +361,7 @@ func TestAnEmergencyMessageIsDroppedOnlyWithARecord(t *testing.T) {
 			Group: "fire", Emergency: true}))
 	}
 	for batch := range slices.Chunk(late, store.MaxOps) {
-		must.Do(t, second(w.engine.Commit(t.Context(), store.Txn{Puts: batch})))
+		must.Do(t, errOf2(w.engine.Commit(t.Context(), store.Txn{Puts: batch})))
 	}
 	w.asks("fire", time.Hour)
 
@@ -369,14 +369,14 @@ func TestAnEmergencyMessageIsDroppedOnlyWithARecord(t *testing.T) {
 		w.awaitRecords()
 		return w.auditLog.with(audit.KindAdmin, "reason", reason)
 	}
-	w.after(0)
+	w.advanceAndSend(0)
 	if got := dropped("too many newer messages wait"); len(got) != 1 || got[0].RequestID != "0000" ||
-		len(w.toTell()) != webhook.MaxLateEmergencies+1 {
+		len(w.pendingWebhooks()) != webhook.MaxLateEmergencies+1 {
 		t.Errorf("got %d audit records of dropped messages and %d stored messages, want 1 for the oldest and MaxLateEmergencies+1",
-			len(got), len(w.toTell()))
+			len(got), len(w.pendingWebhooks()))
 	}
 
-	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "fire"})))
+	must.Do(t, errOf2(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "fire"})))
 	w.run(w.sender.Run)
 	w.eventually("every dropped message has an audit record", func() bool {
 		return len(dropped("the group or its webhook was removed")) == webhook.MaxLateEmergencies+1 &&

@@ -104,22 +104,24 @@ func (tr *auditLog) with(kind audit.Kind, name, value string) []*audit.Record {
 }
 
 // noPeersTransport is the Raft transport of a single-node store. Dialing always fails.
-type alone struct{ net.Listener }
+type noPeersTransport struct{ net.Listener }
 
-func (alone) Dial(string, string, time.Duration) (net.Conn, error) { return nil, errors.New("alone") }
+func (noPeersTransport) Dial(string, string, time.Duration) (net.Conn, error) {
+	return nil, errors.New("alone")
+}
 
 // hookedStore wraps the Raft store with a hook that lets a test observe commits or make them fail.
-type watched struct {
+type hookedStore struct {
 	*raftstore.Store
 	mu sync.Mutex
 	// commitHook runs before each commit. If it returns an error, Commit returns that error: after committing
 	// if after is true, and otherwise without committing. Guarded by mu.
-	spoil func(store.Txn) (after bool, err error)
+	commitHook func(store.Txn) (after bool, err error)
 }
 
-func (w *watched) Commit(ctx context.Context, t store.Txn) (store.Revision, error) {
+func (w *hookedStore) Commit(ctx context.Context, t store.Txn) (store.Revision, error) {
 	w.mu.Lock()
-	spoil := w.spoil
+	spoil := w.commitHook
 	w.mu.Unlock()
 	if spoil == nil {
 		return w.Store.Commit(ctx, t)
@@ -135,18 +137,18 @@ func (w *watched) Commit(ctx context.Context, t store.Txn) (store.Revision, erro
 	return at, commitErr
 }
 
-func (w *watched) setSpoil(f func(store.Txn) (bool, error)) {
+func (w *hookedStore) setCommitHook(f func(store.Txn) (bool, error)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.spoil = f
+	w.commitHook = f
 }
 
 // fixture is a mesh whose first node runs as the leader in this process, on a real Raft store.
-type world struct {
+type fixture struct {
 	*control.Controller
 	config    control.Config
 	t         testing.TB
-	engine    *watched
+	engine    *hookedStore
 	source    *state.Source
 	clock     *clock
 	auditLog  *auditLog
@@ -156,14 +158,14 @@ type world struct {
 	pin       [32]byte
 }
 
-func newWorld(t testing.TB) *world {
+func newFixture(t testing.TB) *fixture {
 	t.Helper()
-	return newWorldCreatedWith(t, version.Current().Version)
+	return newFixtureCreatedWith(t, version.Current().Version)
 }
 
-func newWorldCreatedWith(t testing.TB, createdWith string) *world {
+func newFixtureCreatedWith(t testing.TB, createdWith string) *fixture {
 	t.Helper()
-	w := &world{t: t, clock: &clock{t: time.Now().UTC().Truncate(time.Second)}, auditLog: &auditLog{}}
+	w := &fixture{t: t, clock: &clock{t: time.Now().UTC().Truncate(time.Second)}, auditLog: &auditLog{}}
 	authority, caKey, err := keyring.NewAuthority(nil, w.clock.now(), "mesh.test")
 	must.Do(t, err)
 	w.pin = keyring.Pin(authority.Certificate)
@@ -190,7 +192,7 @@ func newWorldCreatedWith(t testing.TB, createdWith string) *world {
 	must.Do(t, err)
 
 	engine := newEngine(w, firstNode.ID)
-	w.engine = &watched{Store: engine}
+	w.engine = &hookedStore{Store: engine}
 	found := control.Bootstrap{
 		Mesh:      keyring.Mesh{ID: "m-1", TrustDomain: "mesh.test", CreatedAt: w.clock.now(), CreatedWith: createdWith},
 		Authority: &authority, AuthorityKey: caKey,
@@ -226,7 +228,7 @@ func newWorldCreatedWith(t testing.TB, createdWith string) *world {
 }
 
 // newEngine runs an empty single-node Raft store.
-func newEngine(w *world, nodeID string) *raftstore.Store {
+func newEngine(w *fixture, nodeID string) *raftstore.Store {
 	w.t.Helper()
 	dir := w.t.TempDir()
 	sealer, err := seal.Create(w.t.Context(), dir, []string{seal.KeyFileURL(filepath.Join(dir, "seal.key"))})
@@ -235,7 +237,7 @@ func newEngine(w *world, nodeID string) *raftstore.Store {
 	must.Do(w.t, err)
 
 	engine, err := raftstore.Open(raftstore.Config{
-		Dir: filepath.Join(dir, "raft"), NodeID: nodeID, Transport: alone{listener}, Seal: sealer, Bootstrap: true,
+		Dir: filepath.Join(dir, "raft"), NodeID: nodeID, Transport: noPeersTransport{listener}, Seal: sealer, Bootstrap: true,
 		Heartbeat: 100 * time.Millisecond,
 		Lease:     80 * time.Millisecond, DiskStall: time.Hour, // these tests do not cover disk stalls
 	})
@@ -245,7 +247,7 @@ func newEngine(w *world, nodeID string) *raftstore.Store {
 }
 
 // configure changes the configuration and creates a new controller, which is not started yet.
-func (w *world) configure(change func(*control.Config)) {
+func (w *fixture) configure(change func(*control.Config)) {
 	change(&w.config)
 	w.Controller = control.New(w.config)
 }
@@ -259,7 +261,7 @@ func tokenOf(_ *state.View, token string) (id, subject string, err error) {
 }
 
 // start runs the controller and waits until it is the leader.
-func (w *world) start() *world {
+func (w *fixture) start() *fixture {
 	w.t.Helper()
 	w.run(w.Controller.Run)
 	w.awaitLeadership(w.Controller)
@@ -267,7 +269,7 @@ func (w *world) start() *world {
 }
 
 // lead runs a controller as the leader until stop is called.
-func (w *world) lead(c *control.Controller) (stop func()) {
+func (w *fixture) lead(c *control.Controller) (stop func()) {
 	w.t.Helper()
 	ctx, cancel := context.WithCancel(w.t.Context())
 	done := make(chan error, 1)
@@ -276,14 +278,14 @@ func (w *world) lead(c *control.Controller) (stop func()) {
 	return func() { cancel(); <-done }
 }
 
-func (w *world) awaitLeadership(c *control.Controller) {
+func (w *fixture) awaitLeadership(c *control.Controller) {
 	w.t.Helper()
 	w.eventually("the controller is the leader", func() bool { term, _ := c.Leading(); return term != 0 && w.source.Load() != nil })
 }
 
-func start(t testing.TB) *world { t.Helper(); return newWorld(t).start() }
+func start(t testing.TB) *fixture { t.Helper(); return newFixture(t).start() }
 
-func (w *world) run(f func(context.Context) error) {
+func (w *fixture) run(f func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- f(ctx) }()
@@ -297,20 +299,20 @@ func (w *world) run(f func(context.Context) error) {
 
 // eventually polls until ok returns true. The condition must stay true once it holds, or a poll could miss
 // it. The leader keeps running, so capture any value that is needed later inside ok.
-func (w *world) eventually(what string, ok func() bool) {
+func (w *fixture) eventually(what string, ok func() bool) {
 	w.t.Helper()
 	waittest.Eventually(w.t, what, ok)
 }
 
-func (w *world) view() *state.View { return w.source.Load() }
+func (w *fixture) view() *state.View { return w.source.Load() }
 
-func (w *world) key(id string) *keyring.Key { return w.view().Keyring.Keys[id] }
+func (w *fixture) key(id string) *keyring.Key { return w.view().Keyring.Keys[id] }
 
-func (w *world) node(j *joiner) *keyring.Node { return w.view().Keyring.Nodes[j.id()] }
+func (w *fixture) node(j *joiner) *keyring.Node { return w.view().Keyring.Nodes[j.id()] }
 
 // written returns the revision at which one record was last written. The view's revision cannot show this,
 // because the leader's tasks keep writing other records.
-func (w *world) written(path string) store.Revision {
+func (w *fixture) written(path string) store.Revision {
 	w.t.Helper()
 	e, err := w.engine.Get(w.t.Context(), path)
 	must.Do(w.t, err)
@@ -319,7 +321,7 @@ func (w *world) written(path string) store.Revision {
 
 // pass advances the clock by d while all nodes, except those in without, keep reporting. It uses steps that
 // are short enough that the leader does not expire a reporting node in between.
-func (w *world) pass(d time.Duration, without ...*joiner) {
+func (w *fixture) pass(d time.Duration, without ...*joiner) {
 	for d > 0 {
 		step := min(d, keyring.ExpireAfter/2)
 		w.clock.advance(step)
@@ -331,7 +333,7 @@ func (w *world) pass(d time.Duration, without ...*joiner) {
 // settled waits until the leader has run all tasks that are due. It writes an expired revocation and waits
 // for the leader to prune it. Pruning happens in the middle of a round, so this is done twice to cover
 // every task.
-func (w *world) settled() {
+func (w *fixture) settled() {
 	w.t.Helper()
 	const value = "is-over"
 	for range 2 {
@@ -343,9 +345,9 @@ func (w *world) settled() {
 }
 
 // allNodesReport makes every trusted node, except those in without, report that it serves the newest view.
-func (w *world) allNodesReport(without ...*joiner) { w.allNodesReportOf(w.view(), without...) }
+func (w *fixture) allNodesReport(without ...*joiner) { w.allNodesReportOf(w.view(), without...) }
 
-func (w *world) allNodesReportOf(v *state.View, without ...*joiner) {
+func (w *fixture) allNodesReportOf(v *state.View, without ...*joiner) {
 	for id, n := range v.Keyring.Nodes {
 		silent := !n.Trusted()
 		for _, j := range without {
@@ -358,7 +360,7 @@ func (w *world) allNodesReportOf(v *state.View, without ...*joiner) {
 }
 
 // issue creates a provisioning key through the API.
-func (w *world) issue(adjust func(*iapmeshv1.IssueKeyRequest)) keyring.ProvisioningSecret {
+func (w *fixture) issue(adjust func(*iapmeshv1.IssueKeyRequest)) keyring.ProvisioningSecret {
 	w.t.Helper()
 	secret, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(w.t, err)
@@ -433,7 +435,7 @@ func (j *joiner) attempt() provision.JoinAttempt {
 }
 
 // joined joins a new node and confirms the join.
-func (w *world) joined(
+func (w *fixture) joined(
 	secret keyring.ProvisioningSecret, name, region string, roles ...iapmeshv1.Role,
 ) *joiner {
 	w.t.Helper()
@@ -447,7 +449,7 @@ func (w *world) joined(
 }
 
 // opens reports whether a node can decrypt the current key of a recipient group.
-func (w *world) opens(j *joiner, group string) bool {
+func (w *fixture) opens(j *joiner, group string) bool {
 	a := w.view().Keyring.Groups[group]
 	if a == nil {
 		return false

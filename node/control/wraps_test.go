@@ -28,9 +28,9 @@ import (
 )
 
 // enableMemberKeys enables the member-keys feature, and waits until no group record contains wrapped keys.
-func (w *world) enableMemberKeys() {
+func (w *fixture) enableMemberKeys() {
 	w.t.Helper()
-	must.Do(w.t, second(w.Provision.EnableFeature(txn.WithCaller(w.t.Context(), "admin/ana"),
+	must.Do(w.t, errOf2(w.Provision.EnableFeature(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.EnableFeatureRequest{Name: feature.MemberKeys})))
 	w.eventually("all groups use the member-keys layout", func() bool {
 		for _, a := range w.view().Keyring.Groups {
@@ -44,7 +44,7 @@ func (w *world) enableMemberKeys() {
 
 // addCopiesOf writes the records of count more proxies that share j's sealing key, and waits until they are
 // members of their recipient groups.
-func (w *world) addCopiesOf(j *joiner, count, regions int) (ids []string) {
+func (w *fixture) addCopiesOf(j *joiner, count, regions int) (ids []string) {
 	w.t.Helper()
 	var puts []store.Entry
 	for i := range count {
@@ -71,7 +71,7 @@ func wrapsOfVersion(t store.Txn, group string, version uint32) bool {
 	})
 }
 
-func (w *world) awaitNoUnusedWraps() {
+func (w *fixture) awaitNoUnusedWraps() {
 	w.t.Helper()
 	w.eventually("all unused wrapped keys are deleted", func() bool {
 		w.clock.advance(time.Second)
@@ -79,7 +79,7 @@ func (w *world) awaitNoUnusedWraps() {
 	})
 }
 
-func TestAMeshMovesToMemberKeys(t *testing.T) {
+func TestSecretsStayReadableAfterEnablingMemberKeys(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -96,7 +96,7 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 		t.Error("a join rewrote the group record that is sent to all members, want it unchanged")
 	}
 
-	wantWhole := func(when string, entries []store.Entry) {
+	wantSecretsReadable := func(when string, entries []store.Entry) {
 		t.Helper()
 		v, err := state.Build(entries, w.view().Revision)
 		must.Do(t, err)
@@ -111,11 +111,11 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 		}
 	}
 
-	wantWhole("now", w.everything())
-	wantWhole("in a snapshot", w.saved().Entries)
+	wantSecretsReadable("now", w.everything())
+	wantSecretsReadable("in a snapshot", w.saved().Entries)
 	plan, err := w.survivor().Plan()
 	must.Do(t, err)
-	wantWhole("after a recovery", plan.Entries)
+	wantSecretsReadable("after a recovery", plan.Entries)
 
 	target := newEngine(w, "n-new")
 	lead, stop := context.WithTimeout(t.Context(), patience)
@@ -128,11 +128,11 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 		return nil
 	})
 	must.Do(t, err)
-	wantWhole("in another engine", moved)
+	wantSecretsReadable("in another engine", moved)
 
 	// Restoring a snapshot with the old layout brings a secret back, but keeps the new layout.
 	w.commit(store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, keyring.UserSecret("idp"))}})
-	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(before))))
+	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(before))))
 	if got := w.secret(w.firstNode, keyring.UserSecret("idp")); string(got) != "s3cret" {
 		t.Errorf("secret after the restore = %q, want \"s3cret\"", got)
 	}
@@ -141,12 +141,12 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 	}
 }
 
-func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
+func TestLargeGroupRotationSurvivesRevocationAndFailover(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	const group = keyring.GroupProxies
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	w.runs(w.firstNode, feature.All().Names())
 	w.enableMemberKeys()
@@ -160,7 +160,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	// that version.
 	held, release := make(chan struct{}), make(chan struct{})
 	var once sync.Once
-	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(t store.Txn) (bool, error) {
 		if !slices.ContainsFunc(t.Puts, func(e store.Entry) bool { return e.Key == state.RecipientGroupPath(group) }) {
 			return false, nil
 		}
@@ -183,7 +183,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	must.Do(t, err)
 	var exposed seal.GroupKey
 	var revoke sync.Once
-	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(t store.Txn) (bool, error) {
 		if !wrapsOfVersion(t, group, version+1) {
 			return false, nil
 		}
@@ -221,7 +221,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	w.awaitNoUnusedWraps()
 }
 
-func TestTheJoinThatNoLongerFitsNamesTheFeature(t *testing.T) {
+func TestOversizedJoinSuggestsMemberKeysFeature(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for _, name := range []string{keyring.GroupGossip, keyring.GroupProxies} { // make the records as large as with 4,950 members
@@ -232,15 +232,15 @@ func TestTheJoinThatNoLongerFitsNamesTheFeature(t *testing.T) {
 
 	j := newJoiner(t, w.boot, "one-more", "eu-west")
 	j.body.Features = feature.All().Names()
-	wantKind(t, "join", second(w.Provision.Join(t.Context(), j.attempt())), fault.Exhausted,
+	wantKind(t, "join", errOf2(w.Provision.Join(t.Context(), j.attempt())), fault.Exhausted,
 		"iapmesh enable feature member-keys")
 
 	w.runs(w.firstNode, feature.All().Names())
 	w.enableMemberKeys()
-	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
+	must.Do(t, errOf2(w.Provision.Join(t.Context(), j.attempt())))
 }
 
-func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
+func TestJoinReplicatesFewBytesToOtherProxies(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -252,7 +252,7 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 	w.commit(store.Txn{Puts: []store.Entry{state.PutKey(&used)}})
 
 	var sent atomic.Int64
-	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(t store.Txn) (bool, error) {
 		for _, e := range t.Puts {
 			path, isWrap := state.ParseWrapPath(e.Key)
 			if !strings.HasPrefix(e.Key, state.PrefixAuditPending) && (!isWrap || path.Covers(other.id())) {
@@ -264,8 +264,8 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 
 	j := newJoiner(t, key, "ip-10-0-12-35", "eu-west")
 	j.body.Features = feature.All().Names()
-	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
-	must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
+	must.Do(t, errOf2(w.Provision.Join(t.Context(), j.attempt())))
+	must.Do(t, errOf2(w.Provision.Confirm(t.Context(), j.id())))
 	if t.Logf("%d bytes", sent.Load()); sent.Load() > 3650 { // the budget is 4 KB, of which revisions and frames take about 300 bytes
 		t.Errorf("a join sends %v bytes to each other proxy, want at most 3650", sent.Load())
 	}
@@ -291,7 +291,7 @@ func cpuOf(b *testing.B, f func()) time.Duration {
 func BenchmarkMembers(b *testing.B) {
 	for _, count := range []int{500, 5000, 10000} {
 		b.Run(fmt.Sprint(count), func(b *testing.B) {
-			w := newWorld(b)
+			w := newFixture(b)
 			w.configure(func(c *control.Config) { c.Tick = time.Second })
 			w.start().runs(w.firstNode, feature.All().Names())
 			w.enableMemberKeys()
@@ -304,8 +304,8 @@ func BenchmarkMembers(b *testing.B) {
 				j := newJoiner(b, key, fmt.Sprint("web-", len(joined)), "region-0")
 				j.body.Features, joined = feature.All().Names(), append(joined, j)
 				joins += cpuOf(b, func() {
-					must.Do(b, second(w.Provision.Join(b.Context(), j.attempt())))
-					must.Do(b, second(w.Provision.Confirm(b.Context(), j.id())))
+					must.Do(b, errOf2(w.Provision.Join(b.Context(), j.attempt())))
+					must.Do(b, errOf2(w.Provision.Confirm(b.Context(), j.id())))
 				})
 			}
 
@@ -324,7 +324,7 @@ func BenchmarkMembers(b *testing.B) {
 				}
 			})
 			rotation := cpuOf(b, func() {
-				must.Do(b, second(w.Secrets.RotateRecipientGroup(b.Context(), "admin/ana", keyring.GroupProxies)))
+				must.Do(b, errOf2(w.Secrets.RotateRecipientGroup(b.Context(), "admin/ana", keyring.GroupProxies)))
 			})
 
 			each := func(d time.Duration) float64 { return d.Seconds() * 1000 / float64(len(joined)) }

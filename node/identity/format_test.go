@@ -22,7 +22,7 @@ func (n *enrolledNode) file(t *testing.T) (raw []byte, version int) {
 
 // Release 0.2 starts only with version 1 of node.json, so the version must stay at 1 until a feature is in
 // use.
-func TestTheFirstFeatureRaisesTheVersion(t *testing.T) {
+func TestFirstFeatureRaisesFormatVersion(t *testing.T) {
 	t.Parallel()
 	n := enroll(t)
 	check(t, n.RaiseFormat(nil))
@@ -40,7 +40,7 @@ func TestTheFirstFeatureRaisesTheVersion(t *testing.T) {
 	}
 }
 
-func TestADirectoryOfANewerReleaseIsRefused(t *testing.T) {
+func TestOpenRejectsDirectoryOfNewerRelease(t *testing.T) {
 	t.Parallel()
 	for says, file := range map[string]string{
 		"(format 99;":                    `{"version": 99, "roles": {"all": "else"}}`,

@@ -106,7 +106,7 @@ func verifies(t *testing.T, cert *tls.Certificate, pin [32]byte) bool {
 	return err == nil
 }
 
-func TestThePresentedChainFollowsTheAuthorities(t *testing.T) {
+func TestPresentedChainFollowsCARotation(t *testing.T) {
 	t.Parallel()
 	n := enroll(t)
 	before := n.presented.Certificate()
@@ -138,7 +138,7 @@ func TestThePresentedChainFollowsTheAuthorities(t *testing.T) {
 	}
 }
 
-func TestARenewedCertificateIsPresented(t *testing.T) {
+func TestRenewedCertificateIsPresented(t *testing.T) {
 	t.Parallel()
 	n := enroll(t)
 	next := n.prepareAuthority(t)
@@ -170,7 +170,7 @@ func TestARenewedCertificateIsPresented(t *testing.T) {
 	}
 }
 
-func TestADataDirectoryBelongsToOneNode(t *testing.T) {
+func TestOpenRejectsDataDirectoryOfAnotherNode(t *testing.T) {
 	t.Parallel()
 	n := enroll(t)
 	for name, change := range map[string]struct {
@@ -205,7 +205,7 @@ func TestADataDirectoryBelongsToOneNode(t *testing.T) {
 	}
 }
 
-func TestADataDirectoryWithoutANode(t *testing.T) {
+func TestReadEmptyDataDirectoryReturnsNotFound(t *testing.T) {
 	t.Parallel()
 	dir := seal.Directory{Path: t.TempDir()}
 	if _, err := identity.Read(t.Context(), dir); !fault.Is(err, fault.NotFound) {

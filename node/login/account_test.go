@@ -13,20 +13,20 @@ import (
 )
 
 // refreshTarget returns the URL to which a page's Refresh header sends the browser, or "" if there is none.
-func next(page *http.Response) string {
+func refreshTarget(page *http.Response) string {
 	_, to, _ := strings.Cut(page.Header.Get("Refresh"), "; url=")
 	return to
 }
 
-func TestSigningOutSignsOutAtTheProviderToo(t *testing.T) {
+func TestSignOutAlsoSignsOutAtProvider(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 
 	page := u.signOut("billing")
-	mesh.refused(page, http.StatusOK, "will now be signed out of dev, too")
-	at, err := url.Parse(next(page))
+	mesh.expectPage(page, http.StatusOK, "will now be signed out of dev, too")
+	at, err := url.Parse(refreshTarget(page))
 	if err != nil || !strings.HasPrefix(at.String(), mesh.idps["dev"].server.URL+"/end_session?") ||
 		at.Query().Get("id_token_hint") == "" {
 		t.Fatalf("the sign-out page redirects to %s (parse error %v), want the provider's /end_session with an id_token_hint",
@@ -34,9 +34,9 @@ func TestSigningOutSignsOutAtTheProviderToo(t *testing.T) {
 	}
 
 	page = u.get(at.String())
-	mesh.refused(page, http.StatusOK, "ended in every region")
-	mesh.refused(page, http.StatusOK, "Applications may keep their own sessions")
-	mesh.refused(page, http.StatusOK, "signed out of dev, too")
+	mesh.expectPage(page, http.StatusOK, "ended in every region")
+	mesh.expectPage(page, http.StatusOK, "Applications may keep their own sessions")
+	mesh.expectPage(page, http.StatusOK, "signed out of dev, too")
 	if got := page.Request.URL.Host; got != "auth.localhost:"+mesh.port("eu") {
 		t.Errorf("the sign-out ended at %s, want the sign-in host", page.Request.URL)
 	}
@@ -49,10 +49,10 @@ func TestSigningOutSignsOutAtTheProviderToo(t *testing.T) {
 
 // Okta requires id_token_hint to sign a user out, and its ID tokens are long because they list up to 100
 // groups.
-func TestALongIDTokenIsTheHintAtSignOut(t *testing.T) {
+func TestLongIDTokenIsSentAsSignOutHint(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	logout := mesh.serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = w.Write([]byte(r.Method + " " + r.FormValue("id_token_hint")))
 	}))
@@ -74,10 +74,10 @@ func TestALongIDTokenIsTheHintAtSignOut(t *testing.T) {
 		}
 
 		u := mesh.user()
-		mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+		mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 		page := u.signOut("billing")
 		if method == http.MethodGet {
-			page = u.get(next(page))
+			page = u.get(refreshTarget(page))
 		} else {
 			page = u.form(page, nil)
 		}
@@ -97,7 +97,7 @@ func TestALongIDTokenIsTheHintAtSignOut(t *testing.T) {
 
 // Some providers have no sign-out endpoint and silently sign the previous account in again. After a
 // sign-out, the next sign-in must therefore prompt for an account.
-func TestTheNextPersonChoosesTheAccount(t *testing.T) {
+func TestSignInAfterSignOutPromptsForAccount(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		prompts any                 // prompt_values_supported in the discovery document
@@ -116,23 +116,23 @@ func TestTheNextPersonChoosesTheAccount(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.discovery = func(d map[string]any) { d["prompt_values_supported"] = test.prompts }
 			e.refuse = test.refuse
 
 			u := mesh.user()
-			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+			mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 
 			page := u.signOut("billing")
-			mesh.refused(page, http.StatusOK, "You are still signed in at dev")
-			if to := next(page); to != "" {
+			mesh.expectPage(page, http.StatusOK, "You are still signed in at dev")
+			if to := refreshTarget(page); to != "" {
 				t.Errorf("the sign-out page redirects to %s, want no redirect", to)
 			}
 
-			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
-			u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "") // simulates session expiry, which must not count as a sign-out
-			u.keep(mesh.url("eu", "billing", "/"), session.CookieName, "")
-			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+			mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
+			u.setCookie(mesh.url("eu", "auth", "/"), session.CookieName, "") // simulates session expiry, which must not count as a sign-out
+			u.setCookie(mesh.url("eu", "billing", "/"), session.CookieName, "")
+			mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 
 			close(e.prompts)
 			var got []string
@@ -148,17 +148,17 @@ func TestTheNextPersonChoosesTheAccount(t *testing.T) {
 
 // The next person on a shared computer must not get into the previous user's account by cancelling the
 // provider's account chooser.
-func TestACancelledChoiceIsAskedAgain(t *testing.T) {
+func TestCancelledAccountPromptIsRepeated(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	u := mesh.user()
-	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 
 	u.signOut("billing")
 	e.refuse = func(string) string { return "access_denied" }
 	for range 2 {
-		mesh.refused(u.get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "access_denied")
+		mesh.expectPage(u.get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "access_denied")
 	}
 
 	close(e.prompts)
@@ -173,29 +173,29 @@ func TestACancelledChoiceIsAskedAgain(t *testing.T) {
 
 // A sign-out may never reach the sign-in host, for example if an application signs the user out from a
 // script, or if the browser is closed too soon. The next sign-in must still prompt for an account.
-func TestASignOutThatNeverReachesTheSignInHostCounts(t *testing.T) {
+func TestInterruptedSignOutStillPromptsForAccount(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	u := mesh.user()
-	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 
 	u.stopAt(signOutPath + "/complete")
 	u.signOut("billing")
-	u.goOn()
+	u.followRedirects()
 
-	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 	if first, second := <-e.prompts, <-e.prompts; first != "" || second != "select_account" {
 		t.Errorf("prompt values sent to the provider = %q, then %q; want none, then select_account", first, second)
 	}
 }
 
-func TestAnotherAccountCanBeUsedInstead(t *testing.T) {
+func TestUserCanSwitchToAnotherAccount(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	first := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/x?y=z"), ana))
-	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+	first := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/x?y=z"), ana))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
 
 	page := u.get(mesh.url("eu", "billing", "/.iapmesh/sign_in?account=other&rd=/x%3Fy%3Dz"))
 	if page.Request.URL.Path != "/login" {
@@ -207,10 +207,10 @@ func TestAnotherAccountCanBeUsedInstead(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if g := mesh.greeted(page); g.Email != mallory || g.URI != "/x?y=z" || g.Session == first.Session {
+	if g := mesh.expectSignedIn(page); g.Email != mallory || g.URI != "/x?y=z" || g.Session == first.Session {
 		t.Errorf("identity after the switch = %+v, want mallory in a new session at /x?y=z", g)
 	}
-	if g := mesh.greeted(u.get(mesh.url("eu", "wiki", "/"))); g.Email != mallory {
+	if g := mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/"))); g.Email != mallory {
 		t.Errorf("identity on another host after the switch = %+v, want mallory", g)
 	}
 
@@ -223,18 +223,18 @@ func TestAnotherAccountCanBeUsedInstead(t *testing.T) {
 	}
 
 	v := mesh.user()
-	refusal := v.get(with(t, v.callbackURL(mesh.url("eu", "billing", "/x"), ana), "error", "access_denied"))
+	refusal := v.get(withParam(t, v.callbackURL(mesh.url("eu", "billing", "/x"), ana), "error", "access_denied"))
 	if got := links(t, refusal); !slices.Contains(got,
 		mesh.url("eu", "billing", "/.iapmesh/sign_in?account=other&rd=%2Fx")) {
 		t.Errorf("links on the access_denied page = %q, want one that switches accounts", got)
 	}
 }
 
-func TestNobodyIsSignedOutAtTheProviderFromOutside(t *testing.T) {
+func TestCrossSiteLinkCannotSignUserOutAtProvider(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	attacker := mesh.user()
-	mesh.greeted(attacker.signIn(mesh.url("eu", "billing", "/"), mallory))
+	mesh.expectSignedIn(attacker.signIn(mesh.url("eu", "billing", "/"), mallory))
 	attacker.stopAt(signOutPath + "/complete")
 	note, err := attacker.signOut("billing").Location()
 	if err != nil {
@@ -242,39 +242,39 @@ func TestNobodyIsSignedOutAtTheProviderFromOutside(t *testing.T) {
 	}
 
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "") // the protection must also hold for a user whose session has expired
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	u.setCookie(mesh.url("eu", "auth", "/"), session.CookieName, "") // the protection must also hold for a user whose session has expired
 
 	for _, link := range []string{note.String(), mesh.url("eu", "auth", signOutPath+"/complete"),
 		mesh.url("eu", "auth", signOutPath+"/complete?state=")} {
 		page := u.get(link)
-		mesh.refused(page, http.StatusOK, "You may still be signed in at dev")
-		if to := next(page); to != "" {
+		mesh.expectPage(page, http.StatusOK, "You may still be signed in at dev")
+		if to := refreshTarget(page); to != "" {
 			t.Errorf("a sign-out link from another site redirects to %s, want no redirect", to)
 		}
 	}
 
-	if page := u.signOut("auth"); !strings.Contains(next(page), "/end_session?") {
+	if page := u.signOut("auth"); !strings.Contains(refreshTarget(page), "/end_session?") {
 		t.Errorf("the user's own sign-out redirects to %q, want the provider's /end_session; page: %s",
-			next(page), body(t, page))
+			refreshTarget(page), body(t, page))
 	}
 }
 
 // The user signs out at the sign-in host after its own session has expired. The sign-out must still end the
 // later session of another host.
-func TestSigningOutAtTheSignInHostEndsSessionsThatOutliveItsOwn(t *testing.T) {
+func TestSignOutWithExpiredSignInSessionEndsOtherHostSessions(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.apply(strings.Replace(mesh.yaml(), "sign_in_host: ", "session: {recheck: 4h}\nsign_in_host: ", 1))
 	mesh.stopClock()
 
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 
 	mesh.clock.Add(50 * 60)
-	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
 	mesh.clock.Add(15 * 60)
-	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
 
 	u.signOut("auth")
 	u.stopAt("/.iapmesh/sign_in")

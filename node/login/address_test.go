@@ -9,7 +9,7 @@ import (
 )
 
 // randomURI pads begin with random, hardly compressible text to a length of size bytes.
-func addressOf(begin string, size int) string {
+func randomURI(begin string, size int) string {
 	for len(begin) < size {
 		begin += rand.Text()
 	}
@@ -18,8 +18,8 @@ func addressOf(begin string, size int) string {
 
 // expectShortRedirects fails the test if the browser is redirected to a URL that is too long for ingresses
 // and identity providers. The target itself is exempt.
-func (u *user) staysShort(target string) {
-	u.steer = func(to *url.URL) error {
+func (u *user) expectShortRedirects(target string) {
+	u.onRedirect = func(to *url.URL) error {
 		if uri := to.RequestURI(); uri != target && len(uri) > 4000 || len(to.Query().Get("state")) > 1000 {
 			u.mesh.t.Errorf("the redirect to %s has a URI of %d bytes, want at most 4000, with a state of at most 1000",
 				to.Path, len(uri))
@@ -28,26 +28,26 @@ func (u *user) staysShort(target string) {
 	}
 }
 
-func TestLongAddressesSurviveTheSignIn(t *testing.T) {
+func TestLongReturnURLSurvivesSignIn(t *testing.T) {
 	t.Parallel()
 	for host, setUp := range map[string]func(*testMesh){
 		"billing":      func(*testMesh) {},
 		"billing.shop": (*testMesh).manyDomains,
-		"billing.mesh": func(mesh *testMesh) { mesh.together("mesh") },
+		"billing.mesh": func(mesh *testMesh) { mesh.enableSignInTogether("mesh") },
 	} {
 		t.Run(host, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			setUp(mesh)
 
-			for _, uri := range []string{addressOf("/a?q=", 1718), addressOf("/a?q=", 8000), addressOf("/", 8000),
+			for _, uri := range []string{randomURI("/a?q=", 1718), randomURI("/a?q=", 8000), randomURI("/", 8000),
 				"/a?" + strings.Repeat("&", 1500), `/a?q=b\c`, "//a?q=b"} {
 				u := mesh.user()
-				u.staysShort(uri)
-				if g := mesh.greeted(u.signIn(mesh.url("eu", host, uri), ana)); g.URI != uri {
+				u.expectShortRedirects(uri)
+				if g := mesh.expectSignedIn(u.signIn(mesh.url("eu", host, uri), ana)); g.URI != uri {
 					t.Errorf("sign-in for %.20s (%d bytes) ended at %.50s, want the original URI", uri, len(uri), g.URI)
 				}
-				if host == "billing.mesh" && !u.has("wiki.mesh") {
+				if host == "billing.mesh" && !u.hasSessionCookie("wiki.mesh") {
 					t.Errorf("sign-in for %.20s (%d bytes) gave no session on wiki.mesh, want one for the other listed host too",
 						uri, len(uri))
 				}
@@ -56,23 +56,23 @@ func TestLongAddressesSurviveTheSignIn(t *testing.T) {
 	}
 }
 
-func TestALongAddressSurvivesSAML(t *testing.T) {
+func TestLongReturnURLSurvivesSAMLSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	p, u, uri := mesh.samlProvider(""), mesh.user(), addressOf("/a?q=", 8000)
-	if g := mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", uri)), nil)); g.URI != uri {
+	p, u, uri := mesh.samlProvider(""), mesh.user(), randomURI("/a?q=", 8000)
+	if g := mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", uri)), nil)); g.URI != uri {
 		t.Errorf("the sign-in ended at %.50s, want the original 8000-byte URI", g.URI)
 	}
 }
 
 // Each tab starts from a sign-in link, as with forward auth. There are so many tabs that later sign-in
 // attempts evict earlier ones.
-func TestTabsWithLongAddressesArrive(t *testing.T) {
+func TestConcurrentTabsReturnToTheirLongURLs(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u, tabs := mesh.user(), map[string]*http.Response{}
 	for _, size := range []int{600, 1600, 8000, 8000, 8000, 700, 700, 700} {
-		uri := addressOf("/a?q=", size)
+		uri := randomURI("/a?q=", size)
 		tabs[uri] = u.get(mesh.url("eu", "billing", "/.iapmesh/sign_in?rd="+url.QueryEscape(uri)))
 	}
 
@@ -85,20 +85,20 @@ func TestTabsWithLongAddressesArrive(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if g := mesh.greeted(page); g.URI != uri {
+		if g := mesh.expectSignedIn(page); g.URI != uri {
 			t.Errorf("the tab with a URI of %d bytes ended at %.50s, want its original URI", len(uri), g.URI)
 		}
 	}
 }
 
-func TestAPageSaysThatAnAddressIsTooLongOrLost(t *testing.T) {
+func TestErrorPageForOverlongOrLostReturnURL(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	uri := addressOf("/a?q=", 8001)
+	uri := randomURI("/a?q=", 8001)
 	for _, path := range []string{uri, "/.iapmesh/sign_in?rd=" + url.QueryEscape(uri)} {
 		page := mesh.user().get(mesh.url("eu", "billing", path))
-		mesh.refused(page, http.StatusRequestURITooLong, "too long")
-		mesh.refused(page, http.StatusRequestURITooLong, `/.iapmesh/sign_in?rd=%2Fa"`)
+		mesh.expectPage(page, http.StatusRequestURITooLong, "too long")
+		mesh.expectPage(page, http.StatusRequestURITooLong, `/.iapmesh/sign_in?rd=%2Fa"`)
 	}
 
 	page := mesh.user().get(mesh.url("eu", "billing", "/.iapmesh/return/"+strings.Repeat("A", 22)))

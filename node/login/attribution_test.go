@@ -21,7 +21,7 @@ func TestRevokedSessionIsAttributedAtSignInAndTokenRenewal(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	term := offlinetest.Terminal{Browser: u.Browser}
 	must.Do(t, term.Login(t.Context(), mesh.url("eu", "auth", ""), ana, mesh.password(ana)))
 	mesh.revoke(keyring.RevokeSession, term.Session, false)

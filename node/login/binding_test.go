@@ -26,10 +26,10 @@ func (mesh *testMesh) oneDomain() {
 
 // beginSignIn requests an application's URL and returns the sign-in host URL to which the browser is
 // redirected.
-func (u *user) begun(address string) string {
+func (u *user) beginSignIn(address string) string {
 	u.mesh.t.Helper()
 	u.stopAt("/.iapmesh/sign_in")
-	defer u.goOn()
+	defer u.followRedirects()
 	location, err := u.get(address).Location()
 	if err != nil {
 		u.mesh.t.Fatal(err)
@@ -41,13 +41,13 @@ func (u *user) begun(address string) string {
 // application's host, without visiting it.
 func (u *user) ticketFor(begun string) string {
 	u.mesh.t.Helper()
-	u.steer = func(to *url.URL) error {
+	u.onRedirect = func(to *url.URL) error {
 		if to.Path == handoffPath && !strings.HasPrefix(to.Host, "auth.") {
 			return http.ErrUseLastResponse
 		}
 		return nil
 	}
-	defer u.goOn()
+	defer u.followRedirects()
 	location, err := u.get(begun).Location()
 	if err != nil || location.Path != handoffPath {
 		u.mesh.t.Fatalf("redirect location = %v (error %v), want a hand-off URL with a ticket", location, err)
@@ -57,7 +57,7 @@ func (u *user) ticketFor(begun string) string {
 
 // An attacker's script on the billing host makes the victim's browser continue a sign-in that the attacker
 // began, and somehow reads the resulting ticket URL. The attacker must not be able to redeem that ticket.
-func TestATicketThatAScriptHasSeenIsWorthNothing(t *testing.T) {
+func TestTicketLeakedToScriptCannotBeRedeemed(t *testing.T) {
 	t.Parallel()
 	for host, domains := range map[string]func(*testMesh){
 		"billing.mesh": (*testMesh).oneDomain, "billing.shop": (*testMesh).manyDomains,
@@ -66,19 +66,19 @@ func TestATicketThatAScriptHasSeenIsWorthNothing(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			domains(mesh)
-			mesh.aScriptSeesATicket(host)
+			mesh.checkLeakedTicketIsRejected(host)
 		})
 	}
 }
 
-func (mesh *testMesh) aScriptSeesATicket(host string) {
+func (mesh *testMesh) checkLeakedTicketIsRejected(host string) {
 	t := mesh.t
 	victim, thief := mesh.user(), mesh.user()
-	if g := mesh.greeted(victim.signIn(mesh.url("eu", host, "/"), ana)); g.Email != ana {
+	if g := mesh.expectSignedIn(victim.signIn(mesh.url("eu", host, "/"), ana)); g.Email != ana {
 		t.Fatalf("the victim is signed in as %+v, want ana", g)
 	}
 
-	ticket := victim.ticketFor(thief.begun(mesh.url("eu", host, "/")))
+	ticket := victim.ticketFor(thief.beginSignIn(mesh.url("eu", host, "/")))
 	at, err := url.Parse(ticket)
 	if err != nil {
 		t.Fatal(err)
@@ -86,7 +86,7 @@ func (mesh *testMesh) aScriptSeesATicket(host string) {
 
 	for _, region := range []string{"us", "eu"} { // no node has seen the ticket yet
 		at.Host = host + ".localhost:" + mesh.port(region)
-		mesh.refused(thief.get(at.String()), http.StatusBadRequest, "cannot be completed")
+		mesh.expectPage(thief.get(at.String()), http.StatusBadRequest, "cannot be completed")
 		if _, has := thief.Cookie(at.String(), session.CookieName); has {
 			t.Fatalf("the thief got a session in region %s, want none", region)
 		}
@@ -98,15 +98,15 @@ func (mesh *testMesh) aScriptSeesATicket(host string) {
 	if state == nil {
 		t.Fatal("the thief's browser has no state cookie, which the rest of the test needs")
 	}
-	victim.keep(mesh.url("eu", host, "/"), stateCookie, state.Value)
-	if g := mesh.greeted(victim.get(thief.begun(mesh.url("eu", host, "/")))); g.Email != ana {
+	victim.setCookie(mesh.url("eu", host, "/"), stateCookie, state.Value)
+	if g := mesh.expectSignedIn(victim.get(thief.beginSignIn(mesh.url("eu", host, "/")))); g.Email != ana {
 		t.Errorf("with the attacker's state cookie, the victim is signed in as %+v, want ana", g)
 	}
 }
 
 // However a ticket fails, including in the ways that a script can provoke, the error page must be served at
 // a URL that no longer contains the ticket.
-func TestNoPageIsShownUnderTheAddressOfATicket(t *testing.T) {
+func TestErrorPageURLNeverContainsTicket(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		spoil  func(mesh *testMesh, u *user, ticket string) string
@@ -114,11 +114,11 @@ func TestNoPageIsShownUnderTheAddressOfATicket(t *testing.T) {
 	}{
 		"the state cookie is gone": {func(_ *testMesh, u *user,
 			ticket string) string {
-			u.keep(ticket, stateCookie, "")
+			u.setCookie(ticket, stateCookie, "")
 			return ticket
 		}, http.StatusBadRequest},
 		"the state cookie is another": {func(_ *testMesh, u *user, ticket string) string {
-			u.keep(ticket, stateCookie, strings.Repeat("A", 26))
+			u.setCookie(ticket, stateCookie, strings.Repeat("A", 26))
 			return ticket
 		}, http.StatusBadRequest},
 		"another browser": {func(mesh *testMesh, u *user, ticket string) string {
@@ -141,7 +141,7 @@ func TestNoPageIsShownUnderTheAddressOfATicket(t *testing.T) {
 			return ticket
 		}, http.StatusNotFound},
 		"in the other region": {func(mesh *testMesh, u *user, ticket string) string {
-			u.keep(ticket, stateCookie, "")
+			u.setCookie(ticket, stateCookie, "")
 			return strings.Replace(ticket, mesh.port("eu"), mesh.port("us"), 1)
 		}, http.StatusBadRequest},
 	} {
@@ -163,7 +163,7 @@ func TestNoPageIsShownUnderTheAddressOfATicket(t *testing.T) {
 	}
 }
 
-func TestAPageWithoutATicketLeadsNowhereElse(t *testing.T) {
+func TestHandoffErrorPageLinksOnlyToOwnHosts(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	for query, want := range map[string]string{

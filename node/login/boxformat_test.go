@@ -14,7 +14,7 @@ func (fixedSecret) Open(*keyring.Snapshot, string, string) ([]byte, error) {
 	return []byte("0123456789abcdef0123456789abcdef"), nil
 }
 
-func TestAReleasedTicketOpens(t *testing.T) {
+func TestTicketInReleasedFormatStillDecrypts(t *testing.T) {
 	t.Parallel()
 	const sealed = "w5lYZlUbrwaFnWuvTMGj23bk5psDWgC0d9PfN3yk9X7lRPID" // in the format of release 0.2
 	view := &state.View{Keyring: &keyring.Snapshot{}}

@@ -9,15 +9,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-func TestAnAdministratorIsToldWhatKeepsUsersFromSigningIn(t *testing.T) {
+func TestCheckReportsProviderMisconfiguration(t *testing.T) {
 	t.Parallel()
 	const known, unknown = "auth.localhost", "auth.example.com"
-	document := func(key string, value any) func(*evil) {
-		return func(e *evil) { e.discovery = func(d map[string]any) { d[key] = value } }
+	document := func(key string, value any) func(*scriptedProvider) {
+		return func(e *scriptedProvider) { e.discovery = func(d map[string]any) { d[key] = value } }
 	}
 
 	for name, test := range map[string]struct {
-		spoil func(*evil) // breaks the scripted provider; if nil, the development provider is used
+		spoil func(*scriptedProvider) // breaks the scripted provider; if nil, the development provider is used
 		host  string
 		want  string // text that the warnings must contain; if empty, no warning is expected
 	}{
@@ -25,18 +25,18 @@ func TestAnAdministratorIsToldWhatKeepsUsersFromSigningIn(t *testing.T) {
 		"another address":               {host: unknown, want: "rejects the redirect URI https://auth.example.com:"},
 		"another issuer": {spoil: document("issuer", "https://other.example"), host: known,
 			want: `"https://other.example": write that as oidc.issuer`},
-		"the issuer of any tenant": {spoil: func(e *evil) {
+		"the issuer of any tenant": {spoil: func(e *scriptedProvider) {
 			e.discovery = func(d map[string]any) { d["issuer"] = e.server.URL + "/{tenantid}/v2.0" }
 		}, host: known, want: "users of every tenant can sign in"},
 		"a sign-in page that is not there": {spoil: document("authorization_endpoint", "https://127.0.0.1:1/x"), host: known,
 			want: "sign-in page is not responding"},
-		"no answer": {spoil: func(e *evil) { e.server.Close() }, host: known, want: "connection refused"},
+		"no answer": {spoil: func(e *scriptedProvider) { e.server.Close() }, host: known, want: "connection refused"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			if test.spoil != nil {
-				test.spoil(mesh.evil())
+				test.spoil(mesh.startScriptedProvider())
 			}
 
 			hosts := []string{test.host + ":1", test.host + ":" + mesh.port("eu")}
@@ -48,7 +48,7 @@ func TestAnAdministratorIsToldWhatKeepsUsersFromSigningIn(t *testing.T) {
 	}
 }
 
-func TestAProviderThatDoesNotAnswerIsNotWaitedFor(t *testing.T) {
+func TestCheckReturnsOnCancelWhenProviderHangs(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	asked, over := make(chan struct{}), make(chan struct{})

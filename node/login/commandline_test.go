@@ -31,7 +31,7 @@ func commandLinePath(challenge string) string {
 
 // keepSignIn stores ana's sign-in in the fake leader.
 func (mesh *testMesh) keepSignIn() {
-	mesh.ended.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()),
+	mesh.leader.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()),
 		Revision: state.RevisionProto(mesh.at),
 		Identity: signins.IdentityProto(identity.Identity{Subject: "dev/ana"})})
 }
@@ -40,9 +40,9 @@ func (mesh *testMesh) keepSignIn() {
 // page and its form.
 func (u *user) confirmation(verifier string) (*http.Response, dev.Form) {
 	u.mesh.t.Helper()
-	u.mesh.greeted(u.signIn(u.mesh.url("eu", "billing", "/"), ana))
+	u.mesh.expectSignedIn(u.signIn(u.mesh.url("eu", "billing", "/"), ana))
 	page := u.get(u.mesh.url("eu", "billing", commandLinePath(oauth2.S256ChallengeFromVerifier(verifier))))
-	u.mesh.refused(page, http.StatusOK, ana)
+	u.mesh.expectPage(page, http.StatusOK, ana)
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
 		u.mesh.t.Fatalf("confirmation page %s has %d forms (error %v), want 1", page.Request.URL, len(forms), err)
@@ -61,7 +61,7 @@ func (u *user) programCode(verifier string) url.Values {
 	}
 
 	u.stopAt("/")
-	defer u.goOn()
+	defer u.followRedirects()
 	page, err := u.Submit(u.mesh.t.Context(), page, form, nil)
 	if err != nil {
 		u.mesh.t.Fatal(err)
@@ -99,11 +99,11 @@ func (mesh *testMesh) post(region, host, path string, form url.Values, into any)
 	return resp.StatusCode
 }
 
-func TestACommandLineUsesTheSignInOfTheBrowser(t *testing.T) {
+func TestCLILoginReusesBrowserSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.keepSignIn()
-	mesh.ended.late.Store(2)
+	mesh.leader.late.Store(2)
 
 	u := mesh.user()
 	verifier := oauth2.GenerateVerifier()
@@ -147,7 +147,7 @@ func TestACommandLineUsesTheSignInOfTheBrowser(t *testing.T) {
 	}
 }
 
-func TestACodeCountsOnceForTheProgramThatAskedForIt(t *testing.T) {
+func TestCLICodeIsSingleUseAndBoundToVerifier(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
@@ -191,13 +191,13 @@ func TestACodeCountsOnceForTheProgramThatAskedForIt(t *testing.T) {
 }
 
 // When the CLI runs on a machine without a browser, the user copies the code from the page to the terminal.
-func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
+func TestCLILoginWithoutBrowserShowsCodeToCopy(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
 	mesh.keepSignIn()
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	verifier := oauth2.GenerateVerifier()
 
 	show := func() (code, host string) {
@@ -212,7 +212,7 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		mesh.refused(page, http.StatusOK, "Do not share it with anyone")
+		mesh.expectPage(page, http.StatusOK, "Do not share it with anyone")
 		_, text, _ := strings.Cut(body(t, page), `<code id="copy">`)
 		text, _, _ = strings.Cut(text, "</code>")
 		if len(text) > 250 {
@@ -254,7 +254,7 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 	}
 }
 
-func TestOnlyTheUserAdmitsACommandLine(t *testing.T) {
+func TestCLIConfirmationRejectsCrossOriginAndMalformedRequests(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.keepSignIn()
@@ -301,12 +301,12 @@ func TestOnlyTheUserAdmitsACommandLine(t *testing.T) {
 	}
 }
 
-func TestNoCookieGetsAToken(t *testing.T) {
+func TestTokenEndpointDoesNotAcceptBrowserCookies(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.keepSignIn()
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, mesh.url("eu", "billing", login.PathToken), nil)
 	if err != nil {
@@ -324,14 +324,14 @@ func TestNoCookieGetsAToken(t *testing.T) {
 	}
 }
 
-func TestAProgramLearnsThatASignOutDidNotReachAllRegions(t *testing.T) {
+func TestSignOutHeaderReportsLocalOnlySignOutWithoutLeader(t *testing.T) {
 	t.Parallel()
 	for _, noLeader := range []bool{false, true} {
 		mesh := newTestMesh(t)
 		u := mesh.user()
-		mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+		mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 
-		mesh.ended.noLeader.Store(noLeader)
+		mesh.leader.noLeader.Store(noLeader)
 		u.stopAt(signOutPath + "/complete")
 		if got := u.signOut("billing").Header.Get(page.ResponseHeader) == login.SignedOutHere; got != noLeader {
 			t.Errorf("leader unavailable = %v, but response header reports a local-only sign-out = %v, want them equal",

@@ -21,7 +21,7 @@ import (
 const clientCallback = "http://127.0.0.1:40404/callback"
 
 // UseGrant accepts every token that does not end in ".forged", and answers with the renewed sign-in.
-func (e *ended) UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*iapmeshv1.UseGrantResponse, error) {
+func (e *fakeLeader) UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*iapmeshv1.UseGrantResponse, error) {
 	if strings.HasSuffix(req.Token, ".forged") {
 		return nil, signins.ErrOver
 	}
@@ -50,7 +50,7 @@ func (mesh *testMesh) authorizeURL(client, state, verifier string) string {
 func (u *user) answerClient(page *http.Response, origin, answer string) *http.Response {
 	u.mesh.t.Helper()
 	u.stopAt("/callback")
-	defer u.goOn()
+	defer u.followRedirects()
 	r, err := http.NewRequestWithContext(u.mesh.t.Context(), http.MethodPost, page.Request.URL.String(),
 		strings.NewReader("answer="+answer))
 	if err != nil {
@@ -70,7 +70,7 @@ func (u *user) answerClient(page *http.Response, origin, answer string) *http.Re
 	return resp
 }
 
-func TestConsent(t *testing.T) {
+func TestMCPConsentFlowFromAuthorizationToToken(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	var fetched atomic.Int32
@@ -84,7 +84,7 @@ func TestConsent(t *testing.T) {
 	u := mesh.user()
 
 	mesh.addMCP("dev", "")
-	mesh.refused(u.get(start), http.StatusForbidden, "mcp.metadata_hosts")
+	mesh.expectPage(u.get(start), http.StatusForbidden, "mcp.metadata_hosts")
 	if why := mesh.failures.all()[0].Reason; !strings.Contains(why, client) || !strings.Contains(why, clientCallback) {
 		t.Errorf("denial reason = %s, want it to name the client ID and redirect URI that an administrator would have to allow",
 			why)
@@ -99,7 +99,7 @@ func TestConsent(t *testing.T) {
 	// The route accepts only one of the two providers, so no provider chooser is shown.
 	page := u.signIn(start, ana)
 	for _, text := range []string{ana, "&lt;b&gt;Desk", "<strong>127.0.0.1:40404</strong>", "Any local program"} {
-		mesh.refused(page, http.StatusOK, text)
+		mesh.expectPage(page, http.StatusOK, text)
 	}
 	if page.Request.URL.Hostname() != "auth.localhost" || page.Header.Get("X-Frame-Options") != "DENY" ||
 		!strings.Contains(page.Header.Get("Content-Security-Policy"), "frame-ancestors 'none'") {
@@ -107,13 +107,13 @@ func TestConsent(t *testing.T) {
 			page.Request.URL.Host, page.Header)
 	}
 
-	mesh.refused(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again") // the leader is unavailable
+	mesh.expectPage(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again") // the leader is unavailable
 	mesh.keepSignIn()
-	mesh.refused(u.answerClient(page, mesh.url("eu", "billing", ""), "allow"), http.StatusForbidden, "another site")
-	mesh.refused(u.answerClient(page, "", "allow"), http.StatusForbidden, "another site")
-	mesh.refused(mesh.user().answerClient(page, own, "allow"), http.StatusForbidden, "session has ended")
+	mesh.expectPage(u.answerClient(page, mesh.url("eu", "billing", ""), "allow"), http.StatusForbidden, "another site")
+	mesh.expectPage(u.answerClient(page, "", "allow"), http.StatusForbidden, "another site")
+	mesh.expectPage(mesh.user().answerClient(page, own, "allow"), http.StatusForbidden, "session has ended")
 	mesh.auditLog.full.Store(true)
-	mesh.refused(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again")
+	mesh.expectPage(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again")
 	mesh.auditLog.full.Store(false)
 
 	var code string
@@ -149,7 +149,7 @@ func TestConsent(t *testing.T) {
 	mesh.auditLog.full.Store(true)
 	redeem("without a record", code, http.StatusServiceUnavailable)
 	mesh.auditLog.full.Store(false)
-	mesh.ended.signIn.Store(nil)
+	mesh.leader.signIn.Store(nil)
 	redeem("without a leader", code, http.StatusServiceUnavailable)
 	mesh.keepSignIn()
 	mesh.addMCP("other", listed)
@@ -157,10 +157,10 @@ func TestConsent(t *testing.T) {
 
 	now := mesh.now()
 	mesh.stopped.Store(&now)
-	says, _, _ := strings.Cut(code, ".")
+	payload, _, _ := strings.Cut(code, ".")
 	for status, tries := http.StatusBadRequest, 0; status != http.StatusTooManyRequests; tries++ {
 		status = mesh.post("us", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
-			"client_id": {client}, "code": {says + ".forged"}, "code_verifier": {verifier}}, &struct{}{})
+			"client_id": {client}, "code": {payload + ".forged"}, "code_verifier": {verifier}}, &struct{}{})
 		if tries > 100 {
 			t.Fatal("more than 100 forged tokens from one address were checked, want status 429")
 		}
@@ -181,7 +181,7 @@ func TestConsent(t *testing.T) {
 	}
 }
 
-func TestTheOnlyMCPRouteIsTheDefaultResource(t *testing.T) {
+func TestOnlyMCPRouteOfHostIsDefaultResource(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.addMCP("dev", "")
@@ -195,8 +195,8 @@ func TestTheOnlyMCPRouteIsTheDefaultResource(t *testing.T) {
 		query["resource"] = resource
 		start.RawQuery = query.Encode()
 		page := u.get(start.String())
-		mesh.refused(page, http.StatusOK, "Allow access to tickets?")
-		mesh.refused(page, http.StatusOK, "UTC</time> (in ")
+		mesh.expectPage(page, http.StatusOK, "Allow access to tickets?")
+		mesh.expectPage(page, http.StatusOK, "UTC</time> (in ")
 
 		to, err := u.answerClient(page, mesh.url("eu", "auth", ""), "allow").Location()
 		if err != nil {
@@ -210,7 +210,7 @@ func TestTheOnlyMCPRouteIsTheDefaultResource(t *testing.T) {
 	}
 }
 
-func TestARefusedRegistrationHasARecord(t *testing.T) {
+func TestRejectedClientRegistrationIsAudited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.addMCP("dev", "")

@@ -14,7 +14,7 @@ func (mesh *testMesh) makeOwner(entry string) {
 	mesh.config.Settings.Console = resource.Console{Hosts: []string{"console.example.com"}, Owners: []string{entry}}
 }
 
-func TestSignOutTellsAdministratorsAboutTheConsole(t *testing.T) {
+func TestSignOutPageLinksAdministratorsToConsoleSignOut(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		atSignIn, atSignOut string
@@ -32,7 +32,7 @@ func TestSignOutTellsAdministratorsAboutTheConsole(t *testing.T) {
 			mesh := newTestMesh(t)
 			u := mesh.user()
 			mesh.makeOwner(tc.atSignIn)
-			mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+			mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 			mesh.makeOwner(tc.atSignOut)
 			mesh.config.Settings.Console.Port = tc.port
 
@@ -40,7 +40,7 @@ func TestSignOutTellsAdministratorsAboutTheConsole(t *testing.T) {
 			if refresh := leaving.Header.Get("Refresh"); strings.HasPrefix(refresh, "0;") == admin {
 				t.Errorf("Refresh header = %.10q, want a delay only if the user is an administrator", refresh)
 			}
-			for _, page := range []*http.Response{leaving, u.get(next(leaving))} {
+			for _, page := range []*http.Response{leaving, u.get(refreshTarget(leaving))} {
 				_, text, _ := strings.Cut(body(t, page), "<body>")
 				if strings.Contains(text, "console") != admin || !strings.Contains(text, tc.link) {
 					t.Errorf("want the link %q, and the console mentioned only to administrators; page: %s", tc.link, text)
@@ -50,18 +50,18 @@ func TestSignOutTellsAdministratorsAboutTheConsole(t *testing.T) {
 	}
 }
 
-func TestSAMLLogoutTellsAdministratorsAboutTheConsole(t *testing.T) {
+func TestSAMLLogoutLinksAdministratorsToConsoleSignOut(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	mesh.makeOwner("corp/hr")
 	p.leaderReturns()
 	u := mesh.user()
-	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+	mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
 
 	page := u.get(p.server.URL + "/logout")
-	mesh.refused(page, http.StatusOK, consoleLink)
-	if page = u.get(next(page)); page.StatusCode != http.StatusOK {
+	mesh.expectPage(page, http.StatusOK, consoleLink)
+	if page = u.get(refreshTarget(page)); page.StatusCode != http.StatusOK {
 		t.Errorf("the provider did not accept the confirmation: %s", body(t, page))
 	}
 }

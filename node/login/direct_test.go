@@ -16,7 +16,7 @@ import (
 // A compromised proxy has the mesh's SAML key, so it can reuse the ID of a console request and have the
 // provider send the response to the sign-in host. The console must reject such a response. The console's
 // own tests cover OpenID Connect.
-func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
+func TestSAMLResponseIsValidOnlyAtItsDestination(t *testing.T) {
 	t.Parallel()
 	const console = "https://console.localhost"
 	mesh := newTestMesh(t)

@@ -22,38 +22,38 @@ import (
 
 // scriptedProvider is a fake OIDC provider whose responses a test can override, including with invalid
 // ones.
-type evil struct {
-	mesh      *testMesh
-	server    *httptest.Server
-	key       *ecdsa.PrivateKey
-	published crypto.PublicKey // the key published in the JWKS; it matches key unless a test changes it
-	discovery func(map[string]any)
-	claims    func(map[string]any)
-	sign      func(payload []byte) string
-	answer    func(http.ResponseWriter) bool // overrides the token endpoint; it returns true if it has written a response
-	graph     http.HandlerFunc               // handles Microsoft Graph requests
-	userInfo  http.HandlerFunc               // if nil, the provider has no userinfo endpoint
-	asked     atomic.Int64
-	nonce     atomic.Pointer[string]
-	refuse    func(prompt string) string // returns an error code for the authorization endpoint, or "" to accept the request
-	prompts   chan string                // receives the prompt parameter of each authorization request
-	noOffline bool                       // rejects the offline_access scope
+type scriptedProvider struct {
+	mesh              *testMesh
+	server            *httptest.Server
+	key               *ecdsa.PrivateKey
+	published         crypto.PublicKey // the key published in the JWKS; it matches key unless a test changes it
+	discovery         func(map[string]any)
+	claims            func(map[string]any)
+	sign              func(payload []byte) string
+	answer            func(http.ResponseWriter) bool // overrides the token endpoint; it returns true if it has written a response
+	graph             http.HandlerFunc               // handles Microsoft Graph requests
+	userInfo          http.HandlerFunc               // if nil, the provider has no userinfo endpoint
+	discoveryRequests atomic.Int64
+	nonce             atomic.Pointer[string]
+	refuse            func(prompt string) string // returns an error code for the authorization endpoint, or "" to accept the request
+	prompts           chan string                // receives the prompt parameter of each authorization request
+	noOffline         bool                       // rejects the offline_access scope
 
 	refreshToken string // the refresh token to issue; if empty, none is issued
 }
 
-func (mesh *testMesh) evil() *evil {
+func (mesh *testMesh) startScriptedProvider() *scriptedProvider {
 	mesh.t.Helper()
 	mesh.stopClock() // the tests check token times to the second
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
-	e := &evil{mesh: mesh, key: key, published: key.Public(), prompts: make(chan string, 100)}
+	e := &scriptedProvider{mesh: mesh, key: key, published: key.Public(), prompts: make(chan string, 100)}
 
 	mux := http.NewServeMux()
 	mux.HandleFunc("/.well-known/openid-configuration", func(rw http.ResponseWriter, _ *http.Request) {
-		e.asked.Add(1)
+		e.discoveryRequests.Add(1)
 		doc := map[string]any{
 			"issuer": e.server.URL, "authorization_endpoint": e.server.URL + "/authorize",
 			"token_endpoint":                        e.server.URL + "/token",
@@ -133,7 +133,7 @@ func (mesh *testMesh) evil() *evil {
 	return e
 }
 
-func (e *evil) signed(payload []byte, key jose.SigningKey) string {
+func (e *scriptedProvider) signed(payload []byte, key jose.SigningKey) string {
 	signer, err := jose.NewSigner(key, (&jose.SignerOptions{}).WithHeader("kid", "k"))
 	if err != nil {
 		e.mesh.t.Fatal(err)
@@ -149,25 +149,27 @@ func (e *evil) signed(payload []byte, key jose.SigningKey) string {
 	return token
 }
 
-func (e *evil) es256(payload []byte) string {
+func (e *scriptedProvider) es256(payload []byte) string {
 	return e.signed(payload, jose.SigningKey{Algorithm: jose.ES256, Key: e.key})
 }
 
-func TestAnIdTokenIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
+func TestSignInAcceptsOnlyFullyValidIDToken(t *testing.T) {
 	t.Parallel()
-	set := func(name string, value any) func(*evil) {
-		return func(e *evil) { e.claims = func(c map[string]any) { c[name] = value } }
+	set := func(name string, value any) func(*scriptedProvider) {
+		return func(e *scriptedProvider) { e.claims = func(c map[string]any) { c[name] = value } }
 	}
-	later := func(name string, seconds int64) func(*evil) {
-		return func(e *evil) { e.claims = func(c map[string]any) { c[name] = e.mesh.now().Unix() + seconds } }
+	later := func(name string, seconds int64) func(*scriptedProvider) {
+		return func(e *scriptedProvider) {
+			e.claims = func(c map[string]any) { c[name] = e.mesh.now().Unix() + seconds }
+		}
 	}
 
 	for name, test := range map[string]struct {
-		spoil func(*evil)
+		spoil func(*scriptedProvider)
 		ok    bool
 	}{
-		"as it should be": {func(*evil) {}, true},
-		"signed by RSA, as by most providers": {func(e *evil) {
+		"as it should be": {func(*scriptedProvider) {}, true},
+		"signed by RSA, as by most providers": {func(e *scriptedProvider) {
 			key, err := rsa.GenerateKey(rand.Reader, 2048)
 			if err != nil {
 				e.mesh.t.Fatal(err)
@@ -185,35 +187,35 @@ func TestAnIdTokenIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
 		"another issuer":                 {set("iss", "https://evil.example"), false},
 		"another audience":               {set("aud", "billing"), false},
 		"two audiences, nobody named":    {set("aud", []string{"iapmesh", "billing"}), true},
-		"two audiences, others named": {func(e *evil) {
+		"two audiences, others named": {func(e *scriptedProvider) {
 			e.claims = func(c map[string]any) { c["aud"], c["azp"] = []string{"iapmesh", "billing"}, "billing" }
 		}, false},
-		"an issuer with a slash more": {func(e *evil) { e.claims = func(c map[string]any) { c["iss"] = e.server.URL + "/" } }, true},
-		"a document with a slash more": {func(e *evil) {
+		"an issuer with a slash more": {func(e *scriptedProvider) { e.claims = func(c map[string]any) { c["iss"] = e.server.URL + "/" } }, true},
+		"a document with a slash more": {func(e *scriptedProvider) {
 			e.discovery = func(d map[string]any) { d["issuer"] = e.server.URL + "/" }
 			e.claims = func(c map[string]any) { c["iss"] = e.server.URL + "/" }
 		}, true},
-		"an issuer with a path more":    {func(e *evil) { e.claims = func(c map[string]any) { c["iss"] = e.server.URL + "/x" } }, false},
+		"an issuer with a path more":    {func(e *scriptedProvider) { e.claims = func(c map[string]any) { c["iss"] = e.server.URL + "/x" } }, false},
 		"groups elsewhere, nowhere":     {set("_claim_names", map[string]string{"groups": "src1"}), true},
 		"groups elsewhere, in nonsense": {set("_claim_names", 7), true},
 		"no audience":                   {set("aud", nil), false},
 		"for another party":             {set("azp", "billing"), false},
 		"for us, by name":               {set("azp", "iapmesh"), true},
 		"no subject":                    {set("sub", nil), false},
-		"a subject in two spellings":    {func(e *evil) { e.claims = func(c map[string]any) { c["SUB"] = "2"; c["sub"] = nil } }, false},
+		"a subject in two spellings":    {func(e *scriptedProvider) { e.claims = func(c map[string]any) { c["SUB"] = "2"; c["sub"] = nil } }, false},
 		"another access token's hash":   {set("at_hash", "AAAAAAAAAAAAAAAAAAAAAA"), false},
-		"unsigned": {func(e *evil) {
+		"unsigned": {func(e *scriptedProvider) {
 			e.sign = func(payload []byte) string {
 				return "eyJhbGciOiJub25lIn0." + strings.SplitN(e.es256(payload), ".", 3)[1] + "."
 			}
 		}, false},
-		"signed by a secret that all know": {func(e *evil) {
+		"signed by a secret that all know": {func(e *scriptedProvider) {
 			e.sign = func(payload []byte) string {
 				return e.signed(payload, jose.SigningKey{Algorithm: jose.HS256,
 					Key: []byte(clientSecret + strings.Repeat("x", 32))})
 			}
 		}, false},
-		"signed by another key": {func(e *evil) {
+		"signed by another key": {func(e *scriptedProvider) {
 			e.sign = func(payload []byte) string {
 				other, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 				if err != nil {
@@ -222,22 +224,22 @@ func TestAnIdTokenIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
 				return e.signed(payload, jose.SigningKey{Algorithm: jose.ES256, Key: other})
 			}
 		}, false},
-		"no id token": {func(e *evil) { e.sign = func([]byte) string { return "" } }, false},
-		"an answer without end": {func(e *evil) {
+		"no id token": {func(e *scriptedProvider) { e.sign = func([]byte) string { return "" } }, false},
+		"an answer without end": {func(e *scriptedProvider) {
 			e.answer = func(rw http.ResponseWriter) bool {
 				rw.Header().Set("Content-Type", "application/json")
 				_, _ = rw.Write([]byte(`{"id_token":"` + strings.Repeat("a", 2<<20) + `"}`))
 				return true
 			}
 		}, false},
-		"a redirect": {func(e *evil) {
+		"a redirect": {func(e *scriptedProvider) {
 			e.answer = func(rw http.ResponseWriter) bool {
 				rw.Header().Set("Location", e.server.URL+"/token2")
 				rw.WriteHeader(http.StatusTemporaryRedirect)
 				return true
 			}
 		}, false},
-		"an error with a secret": {func(e *evil) {
+		"an error with a secret": {func(e *scriptedProvider) {
 			e.answer = func(rw http.ResponseWriter) bool {
 				http.Error(rw, `{"error":"invalid_client"}`, http.StatusUnauthorized)
 				return true
@@ -247,7 +249,7 @@ func TestAnIdTokenIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			test.spoil(e)
 
 			u := mesh.user()
@@ -261,7 +263,7 @@ func TestAnIdTokenIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
 	}
 }
 
-func TestADiscoveryThatLeadsAstrayIsRefused(t *testing.T) {
+func TestUnsafeDiscoveryDocumentIsRejected(t *testing.T) {
 	t.Parallel()
 	for name, spoil := range map[string]func(map[string]any){
 		"another issuer":            func(d map[string]any) { d["issuer"] = "https://evil.example" },
@@ -274,13 +276,13 @@ func TestADiscoveryThatLeadsAstrayIsRefused(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.discovery = spoil
 
 			for range 3 {
-				mesh.refused(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusServiceUnavailable, "is not responding")
+				mesh.expectPage(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusServiceUnavailable, "is not responding")
 			}
-			if n := e.asked.Load(); n != 1 {
+			if n := e.discoveryRequests.Load(); n != 1 {
 				t.Errorf("3 sign-ins fetched the discovery document %d times, want 1 so that users do not overload a failing provider",
 					n)
 			}
@@ -288,7 +290,7 @@ func TestADiscoveryThatLeadsAstrayIsRefused(t *testing.T) {
 	}
 }
 
-func TestWhatChangesBetweenTwoStepsCounts(t *testing.T) {
+func TestSignInFailsAfterMidFlowRouteChangeOrTimeout(t *testing.T) {
 	t.Parallel()
 	t.Run("the route takes another provider", func(t *testing.T) {
 		t.Parallel()
@@ -296,7 +298,7 @@ func TestWhatChangesBetweenTwoStepsCounts(t *testing.T) {
 		u := mesh.user()
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
 		mesh.apply(strings.Replace(mesh.yaml(), "identity_providers: [dev]", "identity_providers: [other]", 1))
-		mesh.refused(u.get(ticket), http.StatusBadRequest, "cannot be completed")
+		mesh.expectPage(u.get(ticket), http.StatusBadRequest, "cannot be completed")
 	})
 
 	t.Run("the route is gone", func(t *testing.T) {
@@ -305,7 +307,7 @@ func TestWhatChangesBetweenTwoStepsCounts(t *testing.T) {
 		u := mesh.user()
 		callback := u.callbackURL(mesh.url("eu", "billing", "/"), ana)
 		mesh.apply(strings.Replace(mesh.yaml(), "hosts: [billing.localhost]", "hosts: [bills.localhost]", 1))
-		mesh.refused(u.get(callback), http.StatusNotFound, "no longer exists")
+		mesh.expectPage(u.get(callback), http.StatusNotFound, "no longer exists")
 	})
 
 	t.Run("time passes on the way to the sign-in host", func(t *testing.T) {
@@ -317,11 +319,11 @@ func TestWhatChangesBetweenTwoStepsCounts(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		u.goOn()
+		u.followRedirects()
 
 		mesh.clock.Add(601)
 		page := u.get(at.String())
-		mesh.refused(page, http.StatusBadRequest, "open for too long")
+		mesh.expectPage(page, http.StatusBadRequest, "open for too long")
 		if got := links(t, page); len(got) != 1 || got[0] != mesh.url("eu", "billing", "/x") {
 			t.Errorf("links on the timeout page = %q, want only the original URL", got)
 		}

@@ -9,13 +9,13 @@ import (
 	"testing"
 )
 
-func TestStrangersCannotMakeSignInsCountAsFailing(t *testing.T) {
+func TestForgedCallbacksDoNotMarkProviderAsFailing(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	for range 4 {
 		for name, value := range map[string]string{"code": "made-up", "error": "server_error", "iss": "other"} {
 			u := mesh.user()
-			if page := u.get(with(t, u.callbackURL(mesh.url("eu", "billing", "/"), ana), name, value)); page.StatusCode <
+			if page := u.get(withParam(t, u.callbackURL(mesh.url("eu", "billing", "/"), ana), name, value)); page.StatusCode <
 				http.StatusBadRequest {
 				t.Fatalf("callback with a forged %s parameter: status = %s, want 400 or higher", name, page.Status)
 			}
@@ -27,10 +27,10 @@ func TestStrangersCannotMakeSignInsCountAsFailing(t *testing.T) {
 	}
 }
 
-func TestWhichSignInsCountAsFailing(t *testing.T) {
+func TestOnlyProviderFaultsMarkProviderAsFailing(t *testing.T) {
 	t.Parallel()
-	answers := func(status int, body string) func(*evil) {
-		return func(e *evil) {
+	answers := func(status int, body string) func(*scriptedProvider) {
+		return func(e *scriptedProvider) {
 			e.answer = func(w http.ResponseWriter) bool {
 				w.Header().Set("Content-Type", "application/json")
 				w.WriteHeader(status)
@@ -39,12 +39,12 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 			}
 		}
 	}
-	claim := func(name, value string) func(*evil) {
-		return func(e *evil) { e.claims = func(c map[string]any) { c[name] = value } }
+	claim := func(name, value string) func(*scriptedProvider) {
+		return func(e *scriptedProvider) { e.claims = func(c map[string]any) { c[name] = value } }
 	}
 
 	for name, tc := range map[string]struct {
-		spoil func(*evil)
+		spoil func(*scriptedProvider)
 		want  string // the expected warning; empty for errors that any visitor could cause, which must not warn
 	}{
 		"a wrong secret": {answers(401, `{"error":"invalid_client","error_description":"call 555"}`),
@@ -58,7 +58,7 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			tc.spoil(e)
 			after := func(signIns int) string {
 				for range signIns {
@@ -87,7 +87,7 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 	}
 }
 
-func TestSignInsCountAsFailingWhileTheProviderIsDown(t *testing.T) {
+func TestProviderOutageIsReportedAsFailingAndExpires(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.idps["dev"].down.Store(true)
@@ -118,7 +118,7 @@ func (mesh *testMesh) afterRetry() string {
 	return ""
 }
 
-func TestOneFailedSignInMakesTheNodeTryUntilTheProviderIsBack(t *testing.T) {
+func TestFailedSignInTriggersRetriesUntilProviderRecovers(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.idps["dev"].down.Store(true)
@@ -133,7 +133,7 @@ func TestOneFailedSignInMakesTheNodeTryUntilTheProviderIsBack(t *testing.T) {
 	}
 }
 
-func TestARetryEndsAWarningOnlyIfItProvesTheRepair(t *testing.T) {
+func TestRetryClearsWarningOnlyIfItProvesRecovery(t *testing.T) {
 	t.Parallel()
 	const refused, invalid, down = `401 invalid_client`, `400 invalid_grant`, `502 down`
 	for name, tc := range map[string]struct {
@@ -149,7 +149,7 @@ func TestARetryEndsAWarningOnlyIfItProvesTheRepair(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			answers := make(chan string, 10)
-			mesh.evil().answer = func(w http.ResponseWriter) bool {
+			mesh.startScriptedProvider().answer = func(w http.ResponseWriter) bool {
 				answer := tc.fault
 				select {
 				case answer = <-answers:
@@ -178,10 +178,10 @@ func TestARetryEndsAWarningOnlyIfItProvesTheRepair(t *testing.T) {
 	}
 }
 
-func TestARetryFetchesTheKeysThatASignInDidNotGet(t *testing.T) {
+func TestRetryRefetchesUnavailableSigningKeys(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	var repaired atomic.Bool
 	e.discovery = func(doc map[string]any) { doc["jwks_uri"] = e.server.URL + "/v1.0/keys" }
 	e.graph = func(w http.ResponseWriter, r *http.Request) {

@@ -34,7 +34,7 @@ func TestOverdueRenewalWaitsForNewLeader(t *testing.T) {
 
 			elected := time.Now().Add(7 * time.Second)
 			asked := false
-			mesh.ended.beforeRenewal = func(ctx context.Context) error {
+			mesh.leader.beforeRenewal = func(ctx context.Context) error {
 				deadline, _ := ctx.Deadline()
 				if !asked || deadline.Before(elected) {
 					asked = true
@@ -43,7 +43,7 @@ func TestOverdueRenewalWaitsForNewLeader(t *testing.T) {
 				return tc.newLeader
 			}
 
-			if _, _, err := mesh.resume(r).Wait(t.Context()); !errors.Is(err, tc.want) {
+			if _, _, err := mesh.startRenewal(r).Wait(t.Context()); !errors.Is(err, tc.want) {
 				t.Errorf("renewal: got error %v, want %v", err, tc.want)
 			}
 		})
@@ -55,22 +55,22 @@ func TestRenewalIsRetriedOneSecondAfterFailover(t *testing.T) {
 	mesh := newTestMesh(t)
 	mesh.stopClock()
 	mesh.loseLeader()
-	mesh.wantRenewal(mesh.resume(mesh.renewable()), false)
+	mesh.wantRenewal(mesh.startRenewal(mesh.requestWithRenewalCookie()), false)
 
 	mesh.keepSignIn()
 	mesh.clock.Add(1)
 
-	mesh.wantRenewal(mesh.resume(mesh.renewable()), true)
+	mesh.wantRenewal(mesh.startRenewal(mesh.requestWithRenewalCookie()), true)
 }
 
-func TestLimitUsedUpByFailoverSignsNobodyOut(t *testing.T) {
+func TestRateLimitExhaustedByFailoverDoesNotSignUsersOut(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
 	mesh.loseLeader()
 	mesh.renewTogether(200, fault.New(fault.Unavailable, "no leader responded"))
 
-	n := mesh.resume(mesh.renewable())
+	n := mesh.startRenewal(mesh.requestWithRenewalCookie())
 	if n == nil {
 		t.Fatal("no renewal was started, as if the browser had no renewal cookie; want a renewal")
 	}

@@ -19,7 +19,7 @@ func fleetRoute(name, fields string, servers ...string) string {
 	return text
 }
 
-func TestThePortalNamesTheServersThatTheUserMayOpen(t *testing.T) {
+func TestPortalListsSSHServersThatUserMayAccess(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	const web = "identity_providers: [dev]\nssh: {accounts: [a]}\nallow: [{authenticated: true, servers: web-*}]"
@@ -31,15 +31,15 @@ func TestThePortalNamesTheServersThatTheUserMayOpen(t *testing.T) {
 		fleetRoute("c", web, "db-1"))
 
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("us", "billing", "/"), ana))
 	for asked, want := range map[string][]string{
 		"":       {"a.localhost. Your servers: " + strings.Join(many[2:14], ", ") + ". Search for more.", "b.localhost"},
 		"WEB-13": {"a.localhost. Your servers: web-13"},
 		"db-1":   nil,
 	} {
 		page := body(t, u.get(mesh.url("us", "auth", "/.iapmesh/routes?q="+asked)))
-		commands := found(`ssh-config ([^ ]*) `, page)
-		if got := found(`ACCOUNT@SERVER\.([^<]*)`, page); !slices.Equal(got, want) ||
+		commands := findAll(`ssh-config ([^ ]*) `, page)
+		if got := findAll(`ACCOUNT@SERVER\.([^<]*)`, page); !slices.Equal(got, want) ||
 			want != nil && commands[0] != "'*.a.localhost'" {
 			t.Errorf("portal search for %q: servers = %q and ssh-config patterns = %q, want servers %q and, if any, '*.a.localhost' first",
 				asked, got, commands, want)
@@ -58,7 +58,7 @@ func (mesh *testMesh) takesAccountsFrom(provider, claim string) {
 	mesh.apply(text)
 }
 
-func TestASessionHasTheClaimOfThePersonalAccount(t *testing.T) {
+func TestSessionCarriesPersonalAccountClaim(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		token          any
@@ -74,7 +74,7 @@ func TestASessionHasTheClaimOfThePersonalAccount(t *testing.T) {
 		{strings.Repeat("a", 65), `"other"`, ""},
 	} {
 		mesh := newTestMesh(t)
-		e := mesh.evil()
+		e := mesh.startScriptedProvider()
 		mesh.takesAccountsFrom("dev", "posix.name")
 		e.claims = func(c map[string]any) {
 			c["email"], c["groups"], c["nickname"] = ana, []string{}, "root"
@@ -88,21 +88,21 @@ func TestASessionHasTheClaimOfThePersonalAccount(t *testing.T) {
 		if tc.want == "" {
 			want = nil
 		}
-		if got := mesh.greeted(mesh.user().get(mesh.url("eu", "billing", "/"))); !maps.Equal(got.Claims, want) {
+		if got := mesh.expectSignedIn(mesh.user().get(mesh.url("eu", "billing", "/"))); !maps.Equal(got.Claims, want) {
 			t.Errorf("with %q in the ID token and %s at userinfo: session claims = %q, want %v",
 				tc.token, tc.userInfo, got.Claims, want)
 		}
 	}
 }
 
-func TestASessionHasTheSAMLAttributeOfThePersonalAccount(t *testing.T) {
+func TestSessionCarriesPersonalAccountSAMLAttribute(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	const uid = "urn:oid:0.9.2342.19200300.100.1.1"
 	mesh.takesAccountsFrom("corp", uid)
 	u := mesh.user()
-	if got := mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil)); got.Claims[uid] != "ana" {
+	if got := mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil)); got.Claims[uid] != "ana" {
 		t.Errorf("identity = %+v, want the uid attribute \"ana\" among its claims", got)
 	}
 }

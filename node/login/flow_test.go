@@ -13,11 +13,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestAUserSignsInOnceForEveryHostAndComesBackToWhatWasAskedFor(t *testing.T) {
+func TestSingleSignInCoversAllHostsAndReturnsToOriginalURL(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	first := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/invoices?year=2026&q=a%2Fb"), ana))
+	first := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/invoices?year=2026&q=a%2Fb"), ana))
 	if first.URI != "/invoices?year=2026&q=a%2Fb" || first.Email != ana ||
 		!slices.Equal(first.Groups, []string{"dev/engineering"}) ||
 		!strings.HasPrefix(first.Subject, "dev/") {
@@ -38,7 +38,7 @@ func TestAUserSignsInOnceForEveryHostAndComesBackToWhatWasAskedFor(t *testing.T)
 	}
 
 	u.hops = nil
-	second := mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+	second := mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
 	if second.Session != first.Session {
 		t.Errorf("session on the second host = %s, want %s as on the first, so that one sign-out ends both",
 			second.Session, first.Session)
@@ -49,7 +49,7 @@ func TestAUserSignsInOnceForEveryHostAndComesBackToWhatWasAskedFor(t *testing.T)
 			t.Errorf("the second host's sign-in was redirected through %s, want only the sign-in and hand-off endpoints", hop)
 		}
 	}
-	if again := mesh.greeted(u.get(mesh.url("us", "billing", "/"))); again.Session != first.Session {
+	if again := mesh.expectSignedIn(u.get(mesh.url("us", "billing", "/"))); again.Session != first.Session {
 		t.Errorf("session %s in the other region, want %s", again.Session, first.Session)
 	}
 
@@ -73,7 +73,7 @@ func TestAUserSignsInOnceForEveryHostAndComesBackToWhatWasAskedFor(t *testing.T)
 
 // switchRegion returns a redirect hook that reroutes requests for the given paths from one region to the
 // other.
-func move(mesh *testMesh, from, to string, paths ...string) func(*url.URL) error {
+func switchRegion(mesh *testMesh, from, to string, paths ...string) func(*url.URL) error {
 	return func(u *url.URL) error {
 		if slices.Contains(paths, u.Path) && strings.HasSuffix(u.Host, ":"+mesh.port(from)) {
 			u.Host = strings.TrimSuffix(u.Host, mesh.port(from)) + mesh.port(to)
@@ -82,7 +82,7 @@ func move(mesh *testMesh, from, to string, paths ...string) func(*url.URL) error
 	}
 }
 
-func TestASignInBegunInOneRegionCanBeFinishedInAnother(t *testing.T) {
+func TestSignInCanFinishInAnotherRegion(t *testing.T) {
 	t.Parallel()
 	for name, paths := range map[string][]string{
 		"after the host":           {"/.iapmesh/sign_in"},
@@ -94,9 +94,9 @@ func TestASignInBegunInOneRegionCanBeFinishedInAnother(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			u := mesh.user()
-			u.steer = move(mesh, "eu", "us", paths...)
+			u.onRedirect = switchRegion(mesh, "eu", "us", paths...)
 			page := u.signIn(mesh.url("eu", "billing", "/x"), ana)
-			if g := mesh.greeted(page); g.Email != ana || g.Node != "us" {
+			if g := mesh.expectSignedIn(page); g.Email != ana || g.Node != "us" {
 				t.Errorf("identity = %+v, want ana with a session issued by the us node", g)
 			}
 			if got := page.Request.URL.Port(); got != mesh.port("us") {
@@ -106,14 +106,14 @@ func TestASignInBegunInOneRegionCanBeFinishedInAnother(t *testing.T) {
 	}
 }
 
-func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
+func TestTicketIsSingleUseAndBoundToBrowser(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 
 	t.Run("another browser", func(t *testing.T) {
 		ticket := mesh.user().ticketURL(mesh.url("eu", "billing", "/"), ana)
 		thief := mesh.user()
-		mesh.refused(thief.get(ticket), http.StatusBadRequest, "started in another browser")
+		mesh.expectPage(thief.get(ticket), http.StatusBadRequest, "started in another browser")
 		if _, has := thief.Cookie(ticket, session.CookieName); has {
 			t.Error("another browser got a session from the ticket, want none")
 		}
@@ -124,29 +124,29 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		thief := mesh.user()
 		thief.stopAt("/.iapmesh/sign_in")
 		thief.get(mesh.url("eu", "billing", "/"))
-		thief.goOn()
-		mesh.refused(thief.get(ticket), http.StatusBadRequest, "started in another browser")
+		thief.followRedirects()
+		mesh.expectPage(thief.get(ticket), http.StatusBadRequest, "started in another browser")
 	})
 
 	t.Run("a second time", func(t *testing.T) {
 		u := mesh.user()
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
 		state, _ := u.Cookie(ticket, "__Host-iapmesh_state")
-		mesh.greeted(u.get(ticket))
+		mesh.expectSignedIn(u.get(ticket))
 		if _, has := u.Cookie(ticket, "__Host-iapmesh_state"); has {
 			t.Error("the state cookie remains after the ticket was used, want it deleted")
 		}
-		u.keep(ticket, session.CookieName, "") // the user has signed out, and an attacker has kept a copy of the state cookie
-		u.keep(ticket, "__Host-iapmesh_state", state.Value)
-		mesh.refused(u.get(ticket), http.StatusBadRequest, "already used")
+		u.setCookie(ticket, session.CookieName, "") // the user has signed out, and an attacker has kept a copy of the state cookie
+		u.setCookie(ticket, "__Host-iapmesh_state", state.Value)
+		mesh.expectPage(u.get(ticket), http.StatusBadRequest, "already used")
 	})
 
 	t.Run("by the back button", func(t *testing.T) {
 		u := mesh.user()
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/deep"), ana)
-		before := mesh.greeted(u.get(ticket))
+		before := mesh.expectSignedIn(u.get(ticket))
 		token, _ := u.Cookie(ticket, session.CookieName)
-		if diff := cmp.Diff(before, mesh.greeted(u.get(ticket))); diff != "" {
+		if diff := cmp.Diff(before, mesh.expectSignedIn(u.get(ticket))); diff != "" {
 			t.Errorf("identity after reusing the ticket differs (-before +after):\n%s", diff)
 		}
 		if now, _ := u.Cookie(ticket, session.CookieName); now.Value != token.Value {
@@ -159,7 +159,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
 		mesh.clock.Add(121) // the ticket's one-minute lifetime plus the allowed clock skew
 		defer mesh.clock.Add(-121)
-		mesh.refused(u.get(ticket), http.StatusBadRequest, "expired")
+		mesh.expectPage(u.get(ticket), http.StatusBadRequest, "expired")
 	})
 
 	t.Run("on another host", func(t *testing.T) {
@@ -167,11 +167,11 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
 		u.stopAt("/.iapmesh/sign_in")
 		u.get(mesh.url("eu", "wiki", "/"))
-		u.goOn()
+		u.followRedirects()
 		state, _ := u.Cookie(ticket, "__Host-iapmesh_state")
 		elsewhere := strings.Replace(ticket, "billing.", "wiki.", 1)
-		u.keep(elsewhere, "__Host-iapmesh_state", state.Value)
-		mesh.refused(u.get(elsewhere), http.StatusBadRequest, "cannot be completed")
+		u.setCookie(elsewhere, "__Host-iapmesh_state", state.Value)
+		mesh.expectPage(u.get(elsewhere), http.StatusBadRequest, "cannot be completed")
 		if _, has := u.Cookie(elsewhere, session.CookieName); has {
 			t.Error("a ticket for billing gave a session on wiki, want none")
 		}
@@ -182,9 +182,9 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
 		for _, changed := range []string{ticket[:len(ticket)-1], flip(ticket, 40), ticket + "AA",
 			strings.SplitAfter(ticket, "ticket=")[0]} {
-			mesh.refused(u.get(changed), http.StatusBadRequest, "cannot be completed")
+			mesh.expectPage(u.get(changed), http.StatusBadRequest, "cannot be completed")
 		}
-		mesh.greeted(u.get(ticket))
+		mesh.expectSignedIn(u.get(ticket))
 	})
 }
 
@@ -200,7 +200,7 @@ func flip(s string, n int) string {
 }
 
 // setCookie sets a host cookie in the user's browser. An empty value deletes the cookie.
-func (u *user) keep(address, name, value string) {
+func (u *user) setCookie(address, name, value string) {
 	u.mesh.t.Helper()
 	at, err := url.Parse(address)
 	if err != nil {

@@ -100,40 +100,40 @@ func (g *gitHub) handler() http.Handler {
 	return mux
 }
 
-func TestUsersOfGitHubSignInWithTheirOrganizationsAndTeams(t *testing.T) {
+func TestGitHubSignInMapsOrganizationsAndTeamsToGroups(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		gitHub  gitHub
 		client  string // the client ID; defaults to iapmesh
 		rules   string // the route's rules; by default, they allow the team acme/platform
-		want    greeting
+		want    identityEcho
 		refused int
 	}{
 		"organizations on three pages": {gitHub: gitHub{orgs: []string{"acme", "octo", "zoo"}},
-			want: greeting{Email: "octocat@example.com", Groups: []string{"dev/acme", "dev/acme/platform", "dev/octo",
+			want: identityEcho{Email: "octocat@example.com", Groups: []string{"dev/acme", "dev/acme/platform", "dev/octo",
 				"dev/zoo"}, Allowed: true}},
-		"no organization": {want: greeting{Email: "octocat@example.com", Groups: []string{"dev/acme/platform"},
+		"no organization": {want: identityEcho{Email: "octocat@example.com", Groups: []string{"dev/acme/platform"},
 			Allowed: true}},
 		"an address that is not verified": {gitHub: gitHub{
 			emails: `[{"email":"ceo@example.com","verified":false,"primary":true}]`},
-			want: greeting{Groups: []string{"dev/acme/platform"}, Allowed: true}},
+			want: identityEcho{Groups: []string{"dev/acme/platform"}, Allowed: true}},
 		"no permission for addresses": {gitHub: gitHub{fail: map[string]int{"/user/emails": 404}},
-			want: greeting{Groups: []string{"dev/acme/platform"}, Allowed: true}},
+			want: identityEcho{Groups: []string{"dev/acme/platform"}, Allowed: true}},
 		"no permission for teams": {gitHub: gitHub{fail: map[string]int{"/user/teams": 403}},
-			want: greeting{Email: "octocat@example.com", GroupsUnknown: true}},
+			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
 		"hidden teams": {gitHub: gitHub{hidden: "/user/teams"},
-			want: greeting{Email: "octocat@example.com", GroupsUnknown: true}},
+			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
 		"hidden organizations": {gitHub: gitHub{hidden: "/user/orgs"},
-			want: greeting{Email: "octocat@example.com", GroupsUnknown: true}},
+			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
 		"an organization without a name": {gitHub: gitHub{orgs: []string{""}},
-			want: greeting{Email: "octocat@example.com", GroupsUnknown: true}},
+			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
 		"an allow in other letter case": {gitHub: gitHub{orgs: []string{"Acme-Corp"}}, rules: "allow: [{groups: [dev/acme-corp]}]",
-			want: greeting{Email: "octocat@example.com", Groups: []string{"dev/Acme-Corp", "dev/acme/platform"}, Allowed: true}},
+			want: identityEcho{Email: "octocat@example.com", Groups: []string{"dev/Acme-Corp", "dev/acme/platform"}, Allowed: true}},
 		"a deny in other letter case": {gitHub: gitHub{orgs: []string{"Acme-Corp"}},
 			rules: "allow: [{authenticated: true}]\ndeny: [{groups: [dev/ACME-corp]}]",
-			want:  greeting{Email: "octocat@example.com", Groups: []string{"dev/Acme-Corp", "dev/acme/platform"}}},
+			want:  identityEcho{Email: "octocat@example.com", Groups: []string{"dev/Acme-Corp", "dev/acme/platform"}}},
 		"more organizations than it lists": {gitHub: gitHub{orgs: slices.Repeat([]string{"acme"}, 30)},
-			want: greeting{Email: "octocat@example.com", GroupsUnknown: true}},
+			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
 		"no answer":                          {gitHub: gitHub{fail: map[string]int{"/user": 502}}, refused: http.StatusServiceUnavailable},
 		"nobody":                             {gitHub: gitHub{user: `{"login":"octocat"}`}, refused: http.StatusForbidden},
 		"a client that GitHub does not know": {client: "other", refused: http.StatusForbidden},
@@ -152,11 +152,11 @@ func TestUsersOfGitHubSignInWithTheirOrganizationsAndTeams(t *testing.T) {
 
 			page := mesh.user().get(mesh.url("eu", "billing", "/"))
 			if test.refused != 0 {
-				mesh.refused(page, test.refused, "You were not signed in")
+				mesh.expectPage(page, test.refused, "You were not signed in")
 				return
 			}
 
-			got := mesh.greeted(page)
+			got := mesh.expectSignedIn(page)
 			got.Session, got.Node, got.URI = "", "", ""
 			test.want.Subject = "dev/583231"
 			if diff := gocmp.Diff(test.want, got); diff != "" {

@@ -42,15 +42,15 @@ func (mesh *testMesh) proxyLeft(ago time.Duration) {
 	})
 }
 
-func TestTheSignOutCookieOutlivesADeparture(t *testing.T) {
+func TestSignOutCookieSurvivesSecretRotationWithinGrace(t *testing.T) {
 	t.Parallel()
 	for ago, want := range map[time.Duration]bool{time.Hour: true, time.Duration(grace.Cookie): false} {
 		mesh := newTestMesh(t)
 		u := mesh.user()
-		mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+		mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 		mesh.proxyLeft(ago)
 
-		at, err := url.Parse(next(u.signOut("billing")))
+		at, err := url.Parse(refreshTarget(u.signOut("billing")))
 		if err != nil || at.Query().Has("id_token_hint") != want {
 			t.Errorf("%s after a proxy left, sign-out redirects to %s (parse error %v), want id_token_hint present = %v",
 				ago, at, err, want)
@@ -58,7 +58,7 @@ func TestTheSignOutCookieOutlivesADeparture(t *testing.T) {
 	}
 }
 
-func TestOnlyTheAccountCookieHasTheLongGraceAndThenProvesNoFactor(t *testing.T) {
+func TestOnlyAccountCookieOutlastsShortGraceAndLosesMFA(t *testing.T) {
 	t.Parallel()
 	for ago, fresh := range map[time.Duration]bool{time.Minute: true, time.Duration(grace.SignIn): false} {
 		mesh := newTestMesh(t)

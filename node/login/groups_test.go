@@ -38,7 +38,7 @@ func objectIDs(n int) []string {
 }
 
 // The user has so many groups that Entra ID omits all of them from the ID token (group overage).
-func TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph(t *testing.T) {
+func TestGroupOverageIsResolvedThroughMicrosoftGraph(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.startProvider("dev", idp.User{Username: ana, Groups: append(objectIDs(5000), staff)},
@@ -50,12 +50,12 @@ func TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph(t *testing.T) {
 	u := mesh.user()
 	for _, at := range []string{mesh.url("eu", "billing", "/"), mesh.url("eu", "wiki", "/"),
 		mesh.url("us", "wiki", "/")} {
-		got := mesh.greeted(u.signIn(at, ana))
+		got := mesh.expectSignedIn(u.signIn(at, ana))
 		if !got.Allowed || got.GroupsUnknown || !slices.Equal(got.Groups, []string{"dev/" + staff}) {
 			t.Errorf("identity at %s = %+v, want access allowed and staff as the only group", at, got)
 		}
 	}
-	if got := mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing", "/"), mallory)); got.Allowed {
+	if got := mesh.expectSignedIn(mesh.user().signIn(mesh.url("eu", "billing", "/"), mallory)); got.Allowed {
 		t.Errorf("a contractor was allowed, want denied: %+v", got)
 	}
 
@@ -63,7 +63,7 @@ func TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph(t *testing.T) {
 	// provider again.
 	mesh.apply(mesh.groupRules(text, objectIDs(1)[0], staff))
 	u.hops = nil
-	if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || len(got.Groups) != 2 {
+	if got := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || len(got.Groups) != 2 {
 		t.Errorf("identity after the policy change = %+v, want access denied and 2 groups", got)
 	}
 	if !slices.ContainsFunc(u.hops, func(hop string) bool { return strings.HasSuffix(hop, "/authorize") }) {
@@ -72,12 +72,12 @@ func TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph(t *testing.T) {
 	// Microsoft Graph returns only object IDs, so membership in a group that the policy refers to by name is
 	// unknown.
 	mesh.apply(mesh.groupRules(text, "contractors", staff))
-	if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || !got.GroupsUnknown {
+	if got := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || !got.GroupsUnknown {
 		t.Errorf("identity with a deny rule that uses a group's name = %+v, want access denied and the groups unknown", got)
 	}
 }
 
-func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
+func TestGroupRulesFailClosedWhenGroupsAreUnknown(t *testing.T) {
 	t.Parallel()
 	stolen := make(chan string, 10)
 	list := func(ids ...string) http.HandlerFunc {
@@ -91,10 +91,10 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 	}
 
 	for name, test := range map[string]struct {
-		claims         func(map[string]any)
-		graph          http.HandlerFunc // if nil, Microsoft Graph is not configured
-		billing, wiki  bool
-		knownByTheMesh bool
+		claims        func(map[string]any)
+		graph         http.HandlerFunc // if nil, Microsoft Graph is not configured
+		billing, wiki bool
+		groupsKnown   bool
 	}{
 		"a list that names the user":  {overage, list(staff), true, true, true},
 		"a list that denies the user": {overage, list(contractors, staff), false, true, true},
@@ -138,7 +138,7 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.claims = test.claims
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 			if test.graph != nil {
@@ -163,12 +163,12 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 			}()
 
 			for _, region := range []string{"eu", "us"} {
-				billing, wiki := mesh.greeted(u.get(mesh.url(region, "billing", "/"))),
-					mesh.greeted(u.get(mesh.url(region, "wiki", "/?")))
+				billing, wiki := mesh.expectSignedIn(u.get(mesh.url(region, "billing", "/"))),
+					mesh.expectSignedIn(u.get(mesh.url(region, "wiki", "/?")))
 				if billing.Allowed != test.billing || wiki.Allowed != test.wiki ||
-					billing.GroupsUnknown == test.knownByTheMesh || wiki.GroupsUnknown == test.knownByTheMesh {
+					billing.GroupsUnknown == test.groupsKnown || wiki.GroupsUnknown == test.groupsKnown {
 					t.Errorf("region %s: identity at billing = %+v and at wiki = %+v, want allowed = %v and %v, with groups known = %v",
-						region, billing, wiki, test.billing, test.wiki, test.knownByTheMesh)
+						region, billing, wiki, test.billing, test.wiki, test.groupsKnown)
 				}
 			}
 			if len(stolen) > 0 {
@@ -179,7 +179,7 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 }
 
 // Some providers put all of a user's groups into the ID token, which can be more than a session can hold.
-func TestAUserOfManyGroupsKeepsThoseThatPoliciesName(t *testing.T) {
+func TestSessionWithManyGroupsKeepsThoseUsedByPolicies(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		groups, named int // the number of the user's groups, and how many of them a policy refers to
@@ -192,14 +192,14 @@ func TestAUserOfManyGroupsKeepsThoseThatPoliciesName(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			all := objectIDs(test.groups)
 			e.claims = func(c map[string]any) { c["groups"] = all }
 			named := append(slices.Clone(all[:test.named]), "others")
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 			mesh.apply(strings.Replace(text, "dev/engineering", "dev/"+strings.Join(named, ", dev/"), 1))
 
-			got := mesh.greeted(mesh.user().get(mesh.url("eu", "billing", "/")))
+			got := mesh.expectSignedIn(mesh.user().get(mesh.url("eu", "billing", "/")))
 			want := test.groups
 			if test.named > 0 {
 				want = test.named
@@ -213,7 +213,7 @@ func TestAUserOfManyGroupsKeepsThoseThatPoliciesName(t *testing.T) {
 	}
 }
 
-func TestAListInOneValueNeverPassesADeny(t *testing.T) {
+func TestDelimitedGroupClaimCannotBypassDenyRule(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		claim           any
@@ -234,14 +234,14 @@ func TestAListInOneValueNeverPassesADeny(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.claims = func(c map[string]any) { c["groups"] = test.claim }
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 			text = strings.Replace(text, "client_id: iapmesh\n", "client_id: iapmesh\n  groups_separator: '"+test.separator+"'\n", 1)
 			mesh.apply(strings.Replace(mesh.groupRules(text, "DENY", "eng"), "dev/DENY", "'dev/"+test.deny+"'", 1))
 
 			u := mesh.user()
-			billing, wiki := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))), mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+			billing, wiki := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/"))), mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
 			if billing.Allowed != test.billing || wiki.Allowed != test.wiki || billing.GroupsUnknown {
 				t.Errorf("identity at billing = %+v and at wiki = %+v, want allowed = %v and %v, with the groups known",
 					billing, wiki, test.billing, test.wiki)

@@ -11,11 +11,11 @@ import (
 
 // A session cookie stolen from an application's host and replayed at the sign-in host must give access
 // neither to the portal nor to tickets for other hosts.
-func TestAHostsSessionOpensNeitherTheSignInHostNorOthers(t *testing.T) {
+func TestHostSessionCookieIsRejectedAtOtherHosts(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 
 	var stolen []*http.Cookie
 	at, err := url.Parse(mesh.url("eu", "billing", "/"))

@@ -26,7 +26,7 @@ func (u *user) submit(page *http.Response, username string) (*http.Response, err
 }
 
 // providerLink returns the link for the given provider on the provider chooser page.
-func (mesh *testMesh) chosen(page *http.Response, provider string) string {
+func (mesh *testMesh) providerLink(page *http.Response, provider string) string {
 	mesh.t.Helper()
 	for _, link := range links(mesh.t, page) {
 		if u, err := url.Parse(link); err == nil && u.Query().Get("provider") == provider {
@@ -72,7 +72,7 @@ func (u *user) attempts() []*http.Cookie {
 func (u *user) callbackURL(address, username string) string {
 	u.mesh.t.Helper()
 	u.stopAt(callbackPath)
-	defer u.goOn()
+	defer u.followRedirects()
 	location, err := u.signIn(address, username).Location()
 	if err != nil || location.Path != callbackPath {
 		u.mesh.t.Fatalf("redirect location = %v (error %v), want the callback URL", location, err)
@@ -81,7 +81,7 @@ func (u *user) callbackURL(address, username string) string {
 }
 
 // withParam returns address with one query parameter changed. An empty value removes the parameter.
-func with(t *testing.T, address, name, value string) string {
+func withParam(t *testing.T, address, name, value string) string {
 	t.Helper()
 	u, err := url.Parse(address)
 	if err != nil {
@@ -96,7 +96,7 @@ func with(t *testing.T, address, name, value string) string {
 	return u.String()
 }
 
-func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
+func TestCallbackRejectsTamperedOrForeignSignInAttempts(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	begin := mesh.url("eu", "billing", "/")
@@ -105,19 +105,19 @@ func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
 		text  string
 	}{
 		"no attempt cookie": {func(t *testing.T, u *user, c string) string {
-			u.keep(c, u.attempts()[0].Name, "")
+			u.setCookie(c, u.attempts()[0].Name, "")
 			return c
 		}, "started in another browser"},
 		"changed attempt cookie": {func(t *testing.T, u *user, c string) string {
 			a := u.attempts()[0]
-			u.keep(c, a.Name, flip(a.Value, 30))
+			u.setCookie(c, a.Name, flip(a.Value, 30))
 			return c
 		}, "cannot be completed"},
 		"attempt cookie of another attempt": {func(t *testing.T, u *user, c string) string {
 			mine := u.attempts()[0]
 			other := mesh.user()
 			other.callbackURL(begin, mallory)
-			u.keep(c, mine.Name, other.attempts()[0].Value)
+			u.setCookie(c, mine.Name, other.attempts()[0].Value)
 			return c
 		}, "cannot be completed"},
 		"the sealed request as attempt": {func(t *testing.T, u *user, c string) string {
@@ -127,33 +127,33 @@ func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			u.keep(c, u.attempts()[0].Name, at.Query().Get("request"))
+			u.setCookie(c, u.attempts()[0].Name, at.Query().Get("request"))
 			return c
 		}, "cannot be completed"},
-		"no state": {func(t *testing.T, _ *user, c string) string { return with(t, c, "state", "") },
+		"no state": {func(t *testing.T, _ *user, c string) string { return withParam(t, c, "state", "") },
 			"cannot be completed"},
 		"another state": {func(t *testing.T, _ *user, c string) string {
-			return with(t, c, "state", "00000000"+strings.Repeat("A", 26))
+			return withParam(t, c, "state", "00000000"+strings.Repeat("A", 26))
 		}, "cannot be completed"},
 		"a state that is no name": {func(t *testing.T, _ *user,
 			c string) string {
-			return with(t, c, "state", "=;\"")
+			return withParam(t, c, "state", "=;\"")
 		}, "cannot be completed"},
 		"no code": {func(t *testing.T, _ *user,
 			c string) string {
-			return with(t, c, "code", "")
+			return withParam(t, c, "code", "")
 		}, "not signed in"},
 		"another code": {func(t *testing.T, _ *user,
 			c string) string {
-			return with(t, c, "code", "x")
+			return withParam(t, c, "code", "x")
 		}, "not signed in"},
 		"another provider's answer": {func(t *testing.T, _ *user,
 			c string) string {
-			return with(t, c, "iss", mesh.idps["other"].server.URL)
+			return withParam(t, c, "iss", mesh.idps["other"].server.URL)
 		}, "cannot be completed"},
 		"a refusal of the provider": {func(t *testing.T, _ *user,
 			c string) string {
-			return with(t, c, "error", "access_denied<b>")
+			return withParam(t, c, "error", "access_denied<b>")
 		}, "dev responded: access_deniedb."},
 		"another user's code": {func(t *testing.T, _ *user, c string) string {
 			theirs := mesh.user().callbackURL(begin, mallory)
@@ -161,7 +161,7 @@ func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			return with(t, c, "code", u.Query().Get("code")) // authorization code injection, which PKCE prevents
+			return withParam(t, c, "code", u.Query().Get("code")) // authorization code injection, which PKCE prevents
 		}, "not signed in"},
 	}
 
@@ -184,44 +184,44 @@ func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
 	}
 }
 
-func TestACallbackWorksOnceAndNotForever(t *testing.T) {
+func TestCallbackIsSingleUseAndExpires(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	callback := u.callbackURL(mesh.url("eu", "billing", "/"), ana)
 	attempt := u.attempts()[0]
 
-	first := mesh.greeted(u.get(callback))
-	if again := mesh.greeted(u.get(callback)); again.Session != first.Session { // as if the user pressed the back button
+	first := mesh.expectSignedIn(u.get(callback))
+	if again := mesh.expectSignedIn(u.get(callback)); again.Session != first.Session { // as if the user pressed the back button
 		t.Errorf("reusing the callback started the session %s, want the existing session", again.Session)
 	}
 
 	elsewhere := mesh.user()
-	mesh.refused(elsewhere.get(callback), http.StatusBadRequest, "already used")
-	u.keep(callback, attempt.Name, attempt.Value)
+	mesh.expectPage(elsewhere.get(callback), http.StatusBadRequest, "already used")
+	u.setCookie(callback, attempt.Name, attempt.Value)
 	// The provider has already redeemed the code.
-	mesh.refused(u.get(callback), http.StatusForbidden, "not signed in")
+	mesh.expectPage(u.get(callback), http.StatusForbidden, "not signed in")
 
 	late := mesh.user()
 	callback = late.callbackURL(mesh.url("eu", "billing", "/"), ana)
 	mesh.clock.Add(601)
 	late.hops = nil
-	mesh.greeted(late.get(callback)) // succeeds through a new attempt, because the user is now signed in at the provider
+	mesh.expectSignedIn(late.get(callback)) // succeeds through a new attempt, because the user is now signed in at the provider
 	if n := len(slices.DeleteFunc(late.hops, func(hop string) bool { return !strings.HasSuffix(hop, callbackPath) })); n != 1 {
 		t.Errorf("the expired callback led to %d further callbacks, want 1; redirects: %q", n, late.hops)
 	}
 }
 
-func TestAProviderThatWasChangedMeanwhileGetsNoCode(t *testing.T) {
+func TestCallbackFailsIfProviderChangedMidSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	callback := u.callbackURL(mesh.url("eu", "billing", "/"), ana)
 	mesh.apply(strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, mesh.idps["other"].server.URL, 1))
-	mesh.refused(u.get(callback), http.StatusBadRequest, "cannot be completed")
+	mesh.expectPage(u.get(callback), http.StatusBadRequest, "cannot be completed")
 }
 
-func TestTabsSignInSideBySide(t *testing.T) {
+func TestMultipleTabsCanSignInConcurrently(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
@@ -236,7 +236,7 @@ func TestTabsSignInSideBySide(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		g := mesh.greeted(page)
+		g := mesh.expectSignedIn(page)
 		if g.URI != want {
 			t.Errorf("tab %d arrived at %s, want %s", i, g.URI, want)
 		}
@@ -258,19 +258,19 @@ func TestTabsSignInSideBySide(t *testing.T) {
 		t.Errorf("the browser has %d attempt cookies, want at most 4 to stay within header size limits", n)
 	}
 	last := many.get(mesh.url("eu", "billing", "/last"))
-	if page, err := many.submit(last, ana); err != nil || mesh.greeted(page).URI != "/last" {
+	if page, err := many.submit(last, ana); err != nil || mesh.expectSignedIn(page).URI != "/last" {
 		t.Errorf("the newest tab did not finish its sign-in at /last (error %v)", err)
 	}
 }
 
-func TestAUserWhoIsBlockedDoesNotSignIn(t *testing.T) {
+func TestBlockedUserCannotSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	subject := mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing", "/"), ana)).Subject
+	subject := mesh.expectSignedIn(mesh.user().signIn(mesh.url("eu", "billing", "/"), ana)).Subject
 	mesh.revoke(keyring.RevokeSubject, subject, true)
 
 	u := mesh.user()
-	mesh.refused(u.signIn(mesh.url("eu", "billing", "/"), ana), http.StatusForbidden, "blocked")
+	mesh.expectPage(u.signIn(mesh.url("eu", "billing", "/"), ana), http.StatusForbidden, "blocked")
 	if _, has := u.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
 		t.Error("a blocked user got a session cookie, want none")
 	}
@@ -282,15 +282,15 @@ func TestAUserWhoIsBlockedDoesNotSignIn(t *testing.T) {
 	}
 }
 
-func TestARevokedUserSignsInAnewAndIsNotSentInCircles(t *testing.T) {
+func TestRevokedUserSignsInAgainWithoutRedirectLoop(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	before := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	before := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 
 	mesh.revoke(keyring.RevokeSubject, before.Subject, false)
 	mesh.idps["dev"].EndSessions()
-	after := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	after := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	if after.Session == before.Session {
 		t.Error("the new sign-in reuses the revoked session's ID, want a new session")
 	}
@@ -298,10 +298,10 @@ func TestARevokedUserSignsInAnewAndIsNotSentInCircles(t *testing.T) {
 	held := mesh.user()
 	ticket := held.ticketURL(mesh.url("eu", "billing", "/"), ana)
 	mesh.revoke(keyring.RevokeSubject, before.Subject, false)
-	mesh.refused(held.get(ticket), http.StatusBadRequest, "cannot be completed")
+	mesh.expectPage(held.get(ticket), http.StatusBadRequest, "cannot be completed")
 }
 
-func TestASignInThatCannotBeRecordedDoesNotHappen(t *testing.T) {
+func TestSignInFailsIfItCannotBeAudited(t *testing.T) {
 	t.Parallel()
 	for name, at := range map[string]string{"at the sign-in host": callbackPath, "at the host": handoffPath} {
 		t.Run(name, func(t *testing.T) {
@@ -328,14 +328,14 @@ func TestASignInThatCannotBeRecordedDoesNotHappen(t *testing.T) {
 	}
 }
 
-func TestAProviderThatIsDownIsNamed(t *testing.T) {
+func TestProviderOutageBlocksOnlyNewSignIns(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.idps["dev"].down.Store(true)
 	u := mesh.user()
 
 	page := u.get(mesh.url("eu", "billing", "/"))
-	mesh.refused(page, http.StatusServiceUnavailable, "You cannot sign in at the moment")
+	mesh.expectPage(page, http.StatusServiceUnavailable, "You cannot sign in at the moment")
 	if page.Header.Get("Retry-After") == "" || page.Header.Get("X-Iapmesh-Response") != "provider_unavailable" {
 		t.Errorf("response headers = %v, want Retry-After and X-Iapmesh-Response: provider_unavailable", page.Header)
 	}
@@ -346,12 +346,12 @@ func TestAProviderThatIsDownIsNamed(t *testing.T) {
 	if len(again) != 1 {
 		t.Fatalf("links on the error page = %q, want one retry link", again)
 	}
-	if g := mesh.greeted(u.signIn(again[0], ana)); g.Email != ana {
+	if g := mesh.expectSignedIn(u.signIn(again[0], ana)); g.Email != ana {
 		t.Errorf("identity after the retry = %+v, want ana", g)
 	}
 
 	mesh.idps["dev"].down.Store(true)
-	if g := mesh.greeted(u.get(mesh.url("us", "billing", "/"))); g.Email != ana {
+	if g := mesh.expectSignedIn(u.get(mesh.url("us", "billing", "/"))); g.Email != ana {
 		t.Errorf("identity of a signed-in user during the outage = %+v, want ana", g)
 	}
 
@@ -359,15 +359,15 @@ func TestAProviderThatIsDownIsNamed(t *testing.T) {
 	mesh.idps["dev"].down.Store(false)
 	callback := held.callbackURL(mesh.url("eu", "billing", "/"), ana)
 	mesh.idps["dev"].down.Store(true)
-	mesh.refused(held.get(callback), http.StatusServiceUnavailable, "")
+	mesh.expectPage(held.get(callback), http.StatusServiceUnavailable, "")
 }
 
-func TestProvidersDoNotSpeakForEachOther(t *testing.T) {
+func TestSessionFromOneProviderIsNotValidForAnother(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	page := u.get(mesh.url("eu", "wiki", "/")) // wiki accepts both providers
-	page = u.get(mesh.chosen(page, "other"))
+	page = u.get(mesh.providerLink(page, "other"))
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) == 0 {
 		t.Fatalf("the provider's page has no login form (error %v)", err)
@@ -384,7 +384,7 @@ func TestProvidersDoNotSpeakForEachOther(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if g := mesh.greeted(page); !strings.HasPrefix(g.Subject, "other/") ||
+	if g := mesh.expectSignedIn(page); !strings.HasPrefix(g.Subject, "other/") ||
 		!slices.Equal(g.Groups, []string{"other/engineering"}) {
 		t.Errorf("identity = %+v, want a subject and groups with the prefix other/", g)
 	}
@@ -402,7 +402,7 @@ func TestProvidersDoNotSpeakForEachOther(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	u.goOn()
-	mesh.refused(u.get(with(t, at.String(), "provider", "other")), http.StatusBadRequest,
+	u.followRedirects()
+	mesh.expectPage(u.get(withParam(t, at.String(), "provider", "other")), http.StatusBadRequest,
 		"does not accept this identity provider")
 }

@@ -12,10 +12,10 @@ import (
 	"github.com/go-jose/go-jose/v4"
 )
 
-func TestSignInWithTheKeySetsOfProviders(t *testing.T) {
+func TestSignInToleratesUnusableAndRotatedProviderKeys(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	var published atomic.Pointer[[]byte] // the published key; while nil, the JWKS endpoint returns 502
 	keys := mesh.serve(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		if published.Load() == nil {
@@ -27,7 +27,7 @@ func TestSignInWithTheKeySetsOfProviders(t *testing.T) {
 	e.discovery = func(doc map[string]any) { doc["jwks_uri"] = keys.URL }
 
 	billing := mesh.url("eu", "billing", "/")
-	mesh.refused(mesh.user().get(billing), http.StatusServiceUnavailable, "dev")
+	mesh.expectPage(mesh.user().get(billing), http.StatusServiceUnavailable, "dev")
 
 	for range 2 { // the provider rotates its key while the clock stands still
 		var err error
@@ -39,6 +39,6 @@ func TestSignInWithTheKeySetsOfProviders(t *testing.T) {
 			t.Fatal(err)
 		}
 		published.Store(&entry)
-		mesh.greeted(mesh.user().get(billing))
+		mesh.expectSignedIn(mesh.user().get(billing))
 	}
 }

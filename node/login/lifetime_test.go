@@ -24,7 +24,7 @@ func (u *user) confirmLogin(page *http.Response) *http.Response {
 	}
 
 	u.stopAt("/")
-	defer u.goOn()
+	defer u.followRedirects()
 	page, err = u.Submit(u.mesh.t.Context(), page, forms[0], nil)
 	if err != nil {
 		u.mesh.t.Fatal(err)
@@ -50,14 +50,14 @@ func TestCLILoginGetsItsFullLifetime(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e, u := mesh.evil(), mesh.user()
+			e, u := mesh.startScriptedProvider(), mesh.user()
 			mesh.apply(strings.NewReplacer("regions:", "session: {max: 1h}\nregions:",
 				mesh.idps["dev"].server.URL, e.server.URL).Replace(mesh.yaml()))
 			if tc.refresh {
 				e.refreshToken = "r"
 			}
 			mesh.keepSignIn()
-			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+			mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 			mesh.clock.Add(int64(tc.age / time.Second))
 			if tc.down {
 				e.server.Close()
@@ -70,7 +70,7 @@ func TestCLILoginGetsItsFullLifetime(t *testing.T) {
 			}
 			want := mesh.now().Add(tc.want).Truncate(time.Second)
 			page := u.get(mesh.url("eu", "auth", path+tc.query))
-			mesh.refused(page, http.StatusOK, want.UTC().Format("15:04"))
+			mesh.expectPage(page, http.StatusOK, want.UTC().Format("15:04"))
 
 			page = u.confirmLogin(page)
 			_, code, _ := strings.Cut(body(t, page), `<code id="copy">`)
@@ -90,7 +90,7 @@ func TestCLILoginGetsItsFullLifetime(t *testing.T) {
 func TestCLILoginKeepsStepUpAndEarlierSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e, u := mesh.evil(), mesh.user()
+	e, u := mesh.startScriptedProvider(), mesh.user()
 	e.claims = func(c map[string]any) {
 		c["amr"] = []string{"pwd"}
 		if <-e.prompts == "login" {
@@ -106,12 +106,12 @@ func TestCLILoginKeepsStepUpAndEarlierSession(t *testing.T) {
 
 	address := mesh.url("eu", "auth", commandLinePath(oauth2.S256ChallengeFromVerifier("v")))
 	open := func(query string) string {
-		mesh.refused(u.get(address+query), http.StatusOK, "Sign in to the CLI?")
+		mesh.expectPage(u.get(address+query), http.StatusOK, "Sign in to the CLI?")
 		cookie, _ := u.Cookie(address, session.CookieName)
 		return cookie.Value
 	}
 
-	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 	first := open("&" + identity.StepUpParameter + "=mfa")
 	mesh.clock.Add(10 * 60)
 	second := open("")
@@ -127,14 +127,14 @@ func TestCLILoginKeepsStepUpAndEarlierSession(t *testing.T) {
 	}
 }
 
-func TestStaleConfirmationPageGivesNoShortLogin(t *testing.T) {
+func TestStaleCLIConfirmationPageIsRejected(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	mesh.evil()
+	mesh.startScriptedProvider()
 	u := mesh.user()
-	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 	page := u.get(mesh.url("eu", "auth", commandLinePath(oauth2.S256ChallengeFromVerifier("v"))))
 
 	mesh.clock.Add(29 * 60)
-	mesh.refused(u.confirmLogin(page), http.StatusBadRequest, "open for too long")
+	mesh.expectPage(u.confirmLogin(page), http.StatusBadRequest, "open for too long")
 }

@@ -10,18 +10,18 @@ import (
 )
 
 // logBuffer collects log output. It is safe for concurrent use.
-type lines struct {
+type logBuffer struct {
 	mu   sync.Mutex
 	text bytes.Buffer
 }
 
-func (l *lines) Write(b []byte) (int, error) {
+func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.Write(b)
 }
 
-func (l *lines) String() string {
+func (l *logBuffer) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.String()
@@ -29,7 +29,7 @@ func (l *lines) String() string {
 
 // Unauthenticated clients can send any number of invalid requests. These must not be logged, or they would
 // drown out the messages that matter.
-func TestStrangersFillNoLog(t *testing.T) {
+func TestInvalidUnauthenticatedRequestsAreNotLogged(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	for _, path := range []string{

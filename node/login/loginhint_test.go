@@ -23,7 +23,7 @@ func TestRecheckSendsLoginHint(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			provider := mesh.evil()
+			provider := mesh.startScriptedProvider()
 			provider.claims = func(c map[string]any) {
 				c["sub"], c["email"], c["preferred_username"] = "1042", "ana@example.com", tc.signInName
 			}
@@ -32,24 +32,24 @@ func TestRecheckSendsLoginHint(t *testing.T) {
 
 			u := mesh.user()
 			var hints []string
-			u.steer = func(to *url.URL) error {
+			u.onRedirect = func(to *url.URL) error {
 				if to.Path == "/authorize" {
 					hints = append(hints, to.Query().Get("login_hint"))
 				}
 				return nil
 			}
 			recheck := func() {
-				u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "")
-				u.keep(mesh.url("eu", "billing", "/"), session.CookieName, "")
-				mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+				u.setCookie(mesh.url("eu", "auth", "/"), session.CookieName, "")
+				u.setCookie(mesh.url("eu", "billing", "/"), session.CookieName, "")
+				mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 			}
 
-			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+			mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 			recheck()
-			mesh.greeted(u.get(mesh.url("eu", "billing", "/.iapmesh/sign_in?account=other")))
+			mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/.iapmesh/sign_in?account=other")))
 			recheck()
 			u.signOut("billing")
-			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+			mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 
 			// No hint is sent for the first sign-in, for an account switch, or for the sign-in after a sign-out.
 			if want := []string{"", tc.want, "", tc.want, ""}; !slices.Equal(hints, want) {

@@ -66,13 +66,13 @@ type testMesh struct {
 	config       *resource.Configuration
 	auditLog     *auditLog
 	failures     *failures
-	ended        *ended
+	leader       *fakeLeader
 
 	leanTokens bool // applies to the next provider that is started; see idp.Config
 }
 
 type region struct {
-	log      *lines // log output at level info and above
+	log      *logBuffer // log output at level info and above
 	name     string
 	server   *httptest.Server
 	handler  http.Handler
@@ -135,22 +135,22 @@ func (f *failures) Record(_ netip.Addr, r *audit.Record) {
 
 // fakeLeader plays the leader: it stores and renews sign-ins and revokes sessions in the mesh's state. It
 // can also simulate an unavailable leader.
-type ended struct {
-	mesh     *testMesh
-	reports  http.Handler // handles requests from identity providers; if nil, they fail as if there were no leader
-	by       []string     // the providers that ended sessions
-	who      []signins.Who
-	noLeader atomic.Bool
-	kept     chan *iapmeshv1.SignIn           // receives the sign-ins that a running Login delivers
-	signIn   atomic.Pointer[iapmeshv1.SignIn] // the sign-in that RenewSession renews; if nil, the leader is unavailable
-	late     atomic.Int32                     // number of renewals to reject before the leader knows about signIn
+type fakeLeader struct {
+	mesh             *testMesh
+	reports          http.Handler // handles requests from identity providers; if nil, they fail as if there were no leader
+	endedByProviders []string     // the providers that ended sessions
+	endedSessions    []signins.Who
+	noLeader         atomic.Bool
+	kept             chan *iapmeshv1.SignIn           // receives the sign-ins that a running Login delivers
+	signIn           atomic.Pointer[iapmeshv1.SignIn] // the sign-in that RenewSession renews; if nil, the leader is unavailable
+	late             atomic.Int32                     // number of renewals to reject before the leader knows about signIn
 
 	beforeRenewal func(context.Context) error // can delay or fail RenewSession; may be nil
 	undelivered   error                       // the error that RenewUndelivered returns; defaults to signins.ErrOver
 	elsewhere     bool                        // the result of BelongElsewhere
 }
 
-func (e *ended) EndSession(_ context.Context, id, _, _ string) error {
+func (e *fakeLeader) EndSession(_ context.Context, id, _, _ string) error {
 	if e.noLeader.Load() {
 		return fault.New(fault.Unavailable, "no leader")
 	}
@@ -158,14 +158,14 @@ func (e *ended) EndSession(_ context.Context, id, _, _ string) error {
 	return nil
 }
 
-func (e *ended) KeepSignIn(_ context.Context, in *iapmeshv1.SignIn) error {
+func (e *fakeLeader) KeepSignIn(_ context.Context, in *iapmeshv1.SignIn) error {
 	e.kept <- in
 	return nil
 }
 
-func (e *ended) Users(context.Context, string, ...string) ([]string, error) { return nil, nil }
+func (e *fakeLeader) Users(context.Context, string, ...string) ([]string, error) { return nil, nil }
 
-func (e *ended) RenewSession(ctx context.Context, _, _, _ string) (*iapmeshv1.RenewSessionResponse, error) {
+func (e *fakeLeader) RenewSession(ctx context.Context, _, _, _ string) (*iapmeshv1.RenewSessionResponse, error) {
 	if e.beforeRenewal != nil {
 		if err := e.beforeRenewal(ctx); err != nil {
 			return nil, err
@@ -182,7 +182,7 @@ func (e *ended) RenewSession(ctx context.Context, _, _, _ string) (*iapmeshv1.Re
 		CheckedAt: state.Stamp(e.mesh.now()), NodeId: "eu"}, nil
 }
 
-func (e *ended) ServeProvider(ctx context.Context, req *iapmeshv1.ServeProviderRequest) (
+func (e *fakeLeader) ServeProvider(ctx context.Context, req *iapmeshv1.ServeProviderRequest) (
 	*iapmeshv1.ServeProviderResponse, error,
 ) {
 	if e.reports == nil {
@@ -202,9 +202,9 @@ func (e *ended) ServeProvider(ctx context.Context, req *iapmeshv1.ServeProviderR
 }
 
 // EndSessions records a provider's request to end sessions.
-func (e *ended) EndSessions(_ context.Context, provider string, who signins.Who, _ string) error {
-	e.by = append(e.by, provider)
-	e.who = append(e.who, who)
+func (e *fakeLeader) EndSessions(_ context.Context, provider string, who signins.Who, _ string) error {
+	e.endedByProviders = append(e.endedByProviders, provider)
+	e.endedSessions = append(e.endedSessions, who)
 	return nil
 }
 
@@ -222,7 +222,7 @@ func newTestMesh(t testing.TB) *testMesh {
 		},
 	}
 
-	mesh.ended = &ended{mesh: mesh, kept: make(chan *iapmeshv1.SignIn, 10)}
+	mesh.leader = &fakeLeader{mesh: mesh, kept: make(chan *iapmeshv1.SignIn, 10)}
 	var err error
 	if mesh.authority, err = ca.Open(t.TempDir()); err != nil {
 		t.Fatal(err)
@@ -235,7 +235,7 @@ func newTestMesh(t testing.TB) *testMesh {
 			t.Fatal(err)
 		}
 		keys[name], members[name] = key, key.PublicKey()
-		r := &region{name: name, registry: prometheus.NewRegistry(), log: &lines{}}
+		r := &region{name: name, registry: prometheus.NewRegistry(), log: &logBuffer{}}
 		r.server = mesh.serve(http.HandlerFunc(func(rw http.ResponseWriter,
 			req *http.Request) {
 			r.handler.ServeHTTP(rw, req)
@@ -444,7 +444,7 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 		mesh.t.Fatal(err)
 	}
 
-	box, err := outbox.Open(outbox.Config{Leader: mesh.ended, Now: mesh.now})
+	box, err := outbox.Open(outbox.Config{Leader: mesh.leader, Now: mesh.now})
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
@@ -452,15 +452,15 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	r.minter, r.secrets = session.NewMinter(keys, mesh.now), secrets
 	r.login, err = login.New(login.Config{
 		Node: r.name, Region: r.name, Views: mesh.views, Minter: r.minter, Verifier: verifier, Secrets: secrets,
-		AuditLog: mesh.auditLog, Refusals: mesh.failures, Leader: mesh.ended, Outbox: box, Now: mesh.now,
+		AuditLog: mesh.auditLog, Refusals: mesh.failures, Leader: mesh.leader, Outbox: box, Now: mesh.now,
 		Registerer: r.registry, Logger: slog.New(slog.NewTextHandler(r.log, nil)),
 		RenewOpen: func(ctx context.Context, id, host string) (*iapmeshv1.RenewSessionResponse, error) {
-			return mesh.ended.RenewSession(ctx, id, host, "")
+			return mesh.leader.RenewSession(ctx, id, host, "")
 		},
 		RenewUndelivered: func(context.Context, *iapmeshv1.RenewSessionRequest) (*iapmeshv1.RenewSessionResponse, error) {
-			return nil, cmp.Or(mesh.ended.undelivered, signins.ErrOver)
+			return nil, cmp.Or(mesh.leader.undelivered, signins.ErrOver)
 		},
-		Grants: mesh.ended, Documents: mesh.user().Client, Age: mesh.viewAge,
+		Grants: mesh.leader, Documents: mesh.user().Client, Age: mesh.viewAge,
 	})
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -503,7 +503,7 @@ func (mesh *testMesh) application(r *region, verifier *session.Verifier) http.Ha
 		})
 
 		rw.Header().Set("Groups-Cause", s.Identity.GroupsCause)
-		_ = json.NewEncoder(rw).Encode(greeting{
+		_ = json.NewEncoder(rw).Encode(identityEcho{
 			s.Identity.Subject, s.Identity.Email, s.Identity.Groups, s.ID, s.MintingNode, req.URL.RequestURI(),
 			decision.Allow, s.Identity.GroupsUnknown, s.Identity.Claims,
 		})
@@ -511,7 +511,7 @@ func (mesh *testMesh) application(r *region, verifier *session.Verifier) http.Ha
 }
 
 // identityEcho is the test application's response, which describes the signed-in user.
-type greeting struct {
+type identityEcho struct {
 	Subject, Email string
 	Groups         []string
 	Session, Node  string

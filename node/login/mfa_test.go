@@ -16,35 +16,35 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestListedClassCountsAsMFA(t *testing.T) {
+func TestConfiguredACRValueCountsAsMFA(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e, u := mesh.evil(), mesh.user()
+	e, u := mesh.startScriptedProvider(), mesh.user()
 	class, asked := "loa-4", ""
 	e.claims = func(c map[string]any) { c["acr"], c["amr"], c["auth_time"] = class, "pwd", mesh.now().Unix() }
-	u.steer = func(to *url.URL) error {
+	u.onRedirect = func(to *url.URL) error {
 		asked += to.Query().Get("acr_values")
 		return nil
 	}
-	mesh.refused(u.get(mesh.stepUpURL("mfa")), http.StatusForbidden, "completed MFA")
+	mesh.expectPage(u.get(mesh.stepUpURL("mfa")), http.StatusForbidden, "completed MFA")
 
 	mesh.config.Providers["dev"].MFAACR = []string{"loa-5", "loa-4"}
-	mesh.greeted(u.get(mesh.stepUpURL("mfa")))
+	mesh.expectSignedIn(u.get(mesh.stepUpURL("mfa")))
 	if asked != "loa-5 loa-4" {
 		t.Errorf("acr_values sent to the provider = %q, want \"loa-5 loa-4\"", asked)
 	}
 
 	class = "loa-2"
-	mesh.refused(u.get(mesh.stepUpURL("mfa")), http.StatusForbidden, "completed MFA")
+	mesh.expectPage(u.get(mesh.stepUpURL("mfa")), http.StatusForbidden, "completed MFA")
 }
 
-func TestCarriedOverClassDoesNotRenewMFA(t *testing.T) {
+func TestCarriedOverACRDoesNotRenewMFA(t *testing.T) {
 	t.Parallel()
 	// The key is the age of auth_time in a second ID token, which has no acr claim. Zero means that it has no
 	// auth_time either.
 	for age, want := range map[time.Duration]bool{time.Hour: true, time.Second: false, 0: false} {
 		mesh := newTestMesh(t)
-		e, u := mesh.evil(), mesh.user()
+		e, u := mesh.startScriptedProvider(), mesh.user()
 		mesh.config.Providers["dev"].MFAACR = []string{"loa-4"}
 		go func() { _ = mesh.regions["eu"].login.Run(t.Context()) }()
 
@@ -55,10 +55,10 @@ func TestCarriedOverClassDoesNotRenewMFA(t *testing.T) {
 					c["auth_time"] = mesh.now().Add(-age).Unix()
 				}
 			}
-			u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "")
-			u.keep(mesh.url("eu", "billing", "/"), session.CookieName, "")
-			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
-			return slices.Contains((<-mesh.ended.kept).Identity.Amr, "mfa")
+			u.setCookie(mesh.url("eu", "auth", "/"), session.CookieName, "")
+			u.setCookie(mesh.url("eu", "billing", "/"), session.CookieName, "")
+			mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
+			return slices.Contains((<-mesh.leader.kept).Identity.Amr, "mfa")
 		}
 		if !hasMFA("loa-4", time.Hour) || hasMFA("", age) != want {
 			t.Errorf("want MFA after the first sign-in, and after a second one with auth_time %s ago, want MFA = %t",
@@ -71,16 +71,16 @@ func TestSilentSignInWithoutAuthTimeDoesNotExtendMFA(t *testing.T) {
 	t.Parallel()
 	for class, wantMFA := range map[string]bool{"loa-4": true, "loa-2": false} {
 		mesh := newTestMesh(t)
-		e, u := mesh.evil(), mesh.user()
+		e, u := mesh.startScriptedProvider(), mesh.user()
 		mesh.config.Providers["dev"].MFAACR = []string{"loa-4"}
 		go func() { _ = mesh.regions["eu"].login.Run(t.Context()) }()
 
 		signIn := func(class string, methods ...string) (hasMFA bool, at time.Time) {
 			e.claims = func(c map[string]any) { c["acr"], c["amr"], c["iat"] = class, methods, mesh.now().Unix() }
-			u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "")
-			u.keep(mesh.url("eu", "billing", "/"), session.CookieName, "")
-			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
-			who := (<-mesh.ended.kept).Identity
+			u.setCookie(mesh.url("eu", "auth", "/"), session.CookieName, "")
+			u.setCookie(mesh.url("eu", "billing", "/"), session.CookieName, "")
+			mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
+			who := (<-mesh.leader.kept).Identity
 			return slices.Contains(who.Amr, "mfa"), who.AuthTime.AsTime()
 		}
 
@@ -93,7 +93,7 @@ func TestSilentSignInWithoutAuthTimeDoesNotExtendMFA(t *testing.T) {
 	}
 }
 
-func TestListedSAMLClassCountsAsMFA(t *testing.T) {
+func TestConfiguredSAMLAuthnContextCountsAsMFA(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p, u := mesh.samlProvider("\nmfa_acr: ['urn:example:otp']"), mesh.user()
@@ -103,13 +103,13 @@ func TestListedSAMLClassCountsAsMFA(t *testing.T) {
 
 	page := u.form(u.get(mesh.url("eu", "billing.shop", "/.iapmesh/sign_in?rd=/&step_up=mfa")), nil)
 	page = u.form(page, map[string]string{"user": "ana", "password": samlPassword})
-	mesh.greeted(u.form(page, nil))
-	if who := (<-mesh.ended.kept).Identity; !slices.Contains(who.Amr, "mfa") {
+	mesh.expectSignedIn(u.form(page, nil))
+	if who := (<-mesh.leader.kept).Identity; !slices.Contains(who.Amr, "mfa") {
 		t.Errorf("identity = %v, want mfa among its authentication methods", who)
 	}
 }
 
-func TestForbidThatRequiresADeviceChecksItAtSignIn(t *testing.T) {
+func TestForbidPolicyRequiringDeviceTriggersDeviceCheck(t *testing.T) {
 	t.Parallel()
 	const device = `unless { context.session.devices.contains("laptops") }`
 	mesh, ca := newTestMesh(t), must.Get(mdm.New("Laptops"))

@@ -34,7 +34,7 @@ func TestSessionCarriesTheCauseOfMissingGroups(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 
 			e.claims = func(c map[string]any) { c["email"], c[test.claim] = ana, true }
@@ -54,10 +54,10 @@ func TestSessionCarriesTheCauseOfMissingGroups(t *testing.T) {
 	}
 }
 
-func TestScopeIsBlamedUntilGroupsArriveWithoutIt(t *testing.T) {
+func TestMissingScopeIsReportedUntilGroupsArriveWithoutIt(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	groups := make(chan []string, 1)
 	e.claims = func(c map[string]any) { c["groups"] = <-groups }
 	e.discovery = func(d map[string]any) { d["scopes_supported"] = []string{"openid", "groups"} }
@@ -86,14 +86,14 @@ func TestScopeIsBlamedUntilGroupsArriveWithoutIt(t *testing.T) {
 func TestOversizedIDTokenIsExplained(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	subjects := make(chan string, 1)
 	e.claims = func(c map[string]any) { c["sub"], c["groups"] = <-subjects, objectIDs(3000) }
 	mesh.apply(strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1))
 
 	for _, subject := range []string{"a", "a", "a", "b", "c"} {
 		subjects <- subject
-		mesh.refused(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "too many groups")
+		mesh.expectPage(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "too many groups")
 
 		if got := mesh.regions["eu"].login.Failing(mesh.views.Load()); (len(got) > 0) != (subject == "c") {
 			t.Fatalf("Failing after a sign-in by user %s = %v, want a warning only after the third distinct user",
@@ -105,7 +105,7 @@ func TestOversizedIDTokenIsExplained(t *testing.T) {
 func TestEntraGroupByNameIsIgnoredOnlyInAllow(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	e.graph = func(w http.ResponseWriter, _ *http.Request) {
 		_ = json.NewEncoder(w).Encode(map[string][]string{"value": {staff}})
 	}
@@ -114,7 +114,7 @@ func TestEntraGroupByNameIsIgnoredOnlyInAllow(t *testing.T) {
 	billing, wiki := mesh.url("eu", "billing", "/"), mesh.url("eu", "wiki", "/") // wiki allows dev/finance
 
 	mesh.apply(text)
-	if got := mesh.greeted(mesh.user().get(billing)); !got.GroupsUnknown {
+	if got := mesh.expectSignedIn(mesh.user().get(billing)); !got.GroupsUnknown {
 		t.Errorf("identity while the mesh has older nodes = %+v, want the groups unknown", got)
 	}
 	mesh.commit(func(c *keyring.Contents) {
@@ -136,12 +136,12 @@ func TestEntraGroupByNameIsIgnoredOnlyInAllow(t *testing.T) {
 	} {
 		mesh.apply(text)
 		u := mesh.user()
-		if !mesh.greeted(u.get(billing)).Allowed || mesh.greeted(u.get(wiki)).Allowed {
+		if !mesh.expectSignedIn(u.get(billing)).Allowed || mesh.expectSignedIn(u.get(wiki)).Allowed {
 			t.Fatal("want billing allowed by the group's object ID, and wiki denied because its rule uses a group name")
 		}
 
 		mesh.apply(restricted)
-		if got := mesh.greeted(u.get(billing)); got.Allowed || !got.GroupsUnknown {
+		if got := mesh.expectSignedIn(u.get(billing)); got.Allowed || !got.GroupsUnknown {
 			t.Errorf("identity after a %s rule with a group name was added = %+v, want access denied and the groups unknown",
 				name, got)
 		}
@@ -157,15 +157,15 @@ func TestEntraGroupByNameIsIgnoredOnlyInAllow(t *testing.T) {
 	})
 	mesh.apply(text)
 	earlier := mesh.user()
-	mesh.greeted(earlier.get(billing))
+	mesh.expectSignedIn(earlier.get(billing))
 
 	mesh.apply(strings.Replace(text, "allow: [{groups: [dev/finance]}]",
 		"allow: [{authenticated: true}]\ndeny: [{groups: [dev/finance]}]", 1))
 	later := mesh.user()
-	if !mesh.greeted(earlier.get(billing)).Allowed || !mesh.greeted(later.get(billing)).Allowed {
+	if !mesh.expectSignedIn(earlier.get(billing)).Allowed || !mesh.expectSignedIn(later.get(billing)).Allowed {
 		t.Error("billing is denied, want it unaffected by wiki's deny rule with a group name")
 	}
-	if mesh.greeted(earlier.get(wiki)).Allowed || mesh.greeted(later.get(wiki)).Allowed {
+	if mesh.expectSignedIn(earlier.get(wiki)).Allowed || mesh.expectSignedIn(later.get(wiki)).Allowed {
 		t.Error("wiki is allowed, want its deny rule with a group name to fail closed")
 	}
 }

@@ -35,12 +35,12 @@ func (mesh *testMesh) idleBrowser(boundTo string) *http.Request {
 	}
 
 	mesh.loseLeader()
-	r := mesh.renewable()
+	r := mesh.requestWithRenewalCookie()
 	session.AddCookie(r, token)
 	return r
 }
 
-func (mesh *testMesh) resume(r *http.Request) *session.Renewal {
+func (mesh *testMesh) startRenewal(r *http.Request) *session.Renewal {
 	return mesh.regions["eu"].login.Renew(mesh.views.Load(), "billing.localhost", r, nil)
 }
 
@@ -65,7 +65,7 @@ func TestExpiredTokenIsRenewedWithoutLeader(t *testing.T) {
 		return func(mesh *testMesh) { mesh.apply(strings.NewReplacer(pairs...).Replace(mesh.yaml())) }
 	}
 	leader := func(err error) func(*testMesh) {
-		return func(mesh *testMesh) { mesh.ended.beforeRenewal = func(context.Context) error { return err } }
+		return func(mesh *testMesh) { mesh.leader.beforeRenewal = func(context.Context) error { return err } }
 	}
 	revoked := func(n *keyring.Node) { n.State = keyring.NodeRevoked }
 
@@ -100,7 +100,7 @@ func TestExpiredTokenIsRenewedWithoutLeader(t *testing.T) {
 			mesh.clock.Add(2 * 3600)
 			tc.change(mesh)
 
-			if _, _, err := mesh.resume(r).Wait(t.Context()); (err == nil) != tc.want {
+			if _, _, err := mesh.startRenewal(r).Wait(t.Context()); (err == nil) != tc.want {
 				t.Errorf("renewal: got error %v, want success = %t", err, tc.want)
 			}
 		})
@@ -126,17 +126,17 @@ func TestQueuedSignInSurvivesSlowLeader(t *testing.T) {
 			}
 
 			mesh.clock.Add(2 * 3600)
-			mesh.ended.beforeRenewal = func(context.Context) error { return signins.ErrOver }
-			mesh.ended.undelivered = tc.answer
+			mesh.leader.beforeRenewal = func(context.Context) error { return signins.ErrOver }
+			mesh.leader.undelivered = tc.answer
 
-			if _, _, err := mesh.resume(r).Wait(t.Context()); (err == nil) != tc.want {
+			if _, _, err := mesh.startRenewal(r).Wait(t.Context()); (err == nil) != tc.want {
 				t.Errorf("renewal: got error %v, want success = %t", err, tc.want)
 			}
 		})
 	}
 }
 
-func TestProxySignsNoConfirmationAfterItsOwnRevision(t *testing.T) {
+func TestMintCapsBindingRevisionAtProxyView(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	view := mesh.views.Load()
@@ -158,7 +158,7 @@ func TestOfflineRenewalNeedsTokenAndSecret(t *testing.T) {
 	owner, guessed := mesh.idleBrowser("secret"), mesh.idleBrowser("unknown to the client")
 	mesh.clock.Add(2 * 3600)
 
-	n, w := mesh.resume(owner), httptest.NewRecorder()
+	n, w := mesh.startRenewal(owner), httptest.NewRecorder()
 	if _, _, err := n.Wait(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -167,8 +167,8 @@ func TestOfflineRenewalNeedsTokenAndSecret(t *testing.T) {
 		t.Errorf("cookie MaxAge = %d s, want the remaining three hours", life)
 	}
 
-	for name, r := range map[string]*http.Request{"token": guessed, "secret": mesh.renewable()} {
-		if _, _, err := mesh.resume(r).Wait(t.Context()); err == nil {
+	for name, r := range map[string]*http.Request{"token": guessed, "secret": mesh.requestWithRenewalCookie()} {
+		if _, _, err := mesh.startRenewal(r).Wait(t.Context()); err == nil {
 			t.Errorf("offline renewal succeeded with only the %s, want an error", name)
 		}
 	}
@@ -178,9 +178,9 @@ func TestHandOffBindsOnlyToTheRealRenewalKey(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u, wiki := mesh.user(), mesh.url("eu", "wiki", "/")
-	g := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	u.keep(mesh.url("eu", "auth", "/"), session.RenewalCookie, g.Session+".invented")
-	mesh.greeted(u.get(wiki))
+	g := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	u.setCookie(mesh.url("eu", "auth", "/"), session.RenewalCookie, g.Session+".invented")
+	mesh.expectSignedIn(u.get(wiki))
 
 	token, _ := u.Cookie(wiki, session.CookieName)
 	s, err := session.Renewable(mesh.views.Load(), token.Value, mesh.now())
@@ -189,11 +189,11 @@ func TestHandOffBindsOnlyToTheRealRenewalKey(t *testing.T) {
 	}
 }
 
-func TestStatementNeedsSignatureForEachHost(t *testing.T) {
+func TestOfflineStatementNeedsSignatureForEachHost(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	term := offlinetest.Terminal{Browser: u.Browser}
 	if err := term.Login(t.Context(), mesh.url("eu", "auth", ""), ana, mesh.password(ana)); err != nil {
 		t.Fatal(err)
@@ -227,7 +227,7 @@ func TestRenewalsStopWaitingForAbsentLeader(t *testing.T) {
 	mesh.stopClock()
 	r := mesh.idleBrowser("secret")
 	var timeout time.Duration
-	mesh.ended.beforeRenewal = func(ctx context.Context) error {
+	mesh.leader.beforeRenewal = func(ctx context.Context) error {
 		deadline, _ := ctx.Deadline()
 		timeout = time.Until(deadline)
 		return context.DeadlineExceeded
@@ -235,7 +235,7 @@ func TestRenewalsStopWaitingForAbsentLeader(t *testing.T) {
 
 	for _, limit := range []time.Duration{2 * time.Second, 250 * time.Millisecond} {
 		mesh.clock.Add(2 * 3600)
-		if _, _, err := mesh.resume(r).Wait(t.Context()); err != nil || timeout > limit {
+		if _, _, err := mesh.startRenewal(r).Wait(t.Context()); err != nil || timeout > limit {
 			t.Errorf("the renewal waited up to %s for the leader and returned error %v, want a token within %s",
 				timeout, err, limit)
 		}
@@ -247,16 +247,16 @@ func TestRenewalsStopWaitingForAbsentLeader(t *testing.T) {
 func (mesh *testMesh) renewTogether(clients int, answer error) (renewed int) {
 	mesh.keepSignIn()
 	release := make(chan struct{})
-	mesh.ended.beforeRenewal = func(context.Context) error {
+	mesh.leader.beforeRenewal = func(context.Context) error {
 		<-release
 		return answer
 	}
 
 	var pending []*session.Renewal
 	for i := range clients {
-		r := mesh.renewable()
+		r := mesh.requestWithRenewalCookie()
 		r.Header.Set("Cookie", fmt.Sprintf("%s=user-%d.secret", session.RenewalCookie, i))
-		if n := mesh.resume(r); n != nil {
+		if n := mesh.startRenewal(r); n != nil {
 			pending = append(pending, n)
 		}
 	}
@@ -281,7 +281,7 @@ func TestFiveThousandUsersRenewFromOneAddress(t *testing.T) {
 	}
 }
 
-func TestBurstOfRefusedRenewalsThrottlesOnlyStrangers(t *testing.T) {
+func TestRejectedRenewalBurstThrottlesOnlyClientsWithoutToken(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
@@ -290,15 +290,15 @@ func TestBurstOfRefusedRenewalsThrottlesOnlyStrangers(t *testing.T) {
 	mesh.renewTogether(1000, signins.ErrOver)
 
 	mesh.clock.Add(30)
-	if mesh.resume(mesh.renewable()) != nil {
+	if mesh.startRenewal(mesh.requestWithRenewalCookie()) != nil {
 		t.Error("a renewal without a token started 30s after the burst, want the address still throttled")
 	}
-	if mesh.resume(user) == nil {
+	if mesh.startRenewal(user) == nil {
 		t.Error("a renewal with an expired but genuine token is throttled, want it started")
 	}
 
 	mesh.clock.Add(30)
-	if mesh.resume(mesh.renewable()) == nil {
+	if mesh.startRenewal(mesh.requestWithRenewalCookie()) == nil {
 		t.Error("the address is still throttled 60s after the burst, want renewals to start again")
 	}
 }

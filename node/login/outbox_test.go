@@ -21,7 +21,7 @@ func (u *user) wantSignedOutAt(hosts ...string) {
 }
 
 // Like a leader of an older release, the fake leader ends only the sessions that a proxy lists explicitly.
-func TestSignOutNamesEachAccountOfBrowser(t *testing.T) {
+func TestSignOutEndsSessionOfEveryAccountInBrowser(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		at      string
@@ -35,16 +35,16 @@ func TestSignOutNamesEachAccountOfBrowser(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			u := mesh.user()
-			first := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-			mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+			first := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+			mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
 			for range 6 {
-				mesh.greeted(u.signIn(mesh.stepUpURL("mfa"), mallory))
+				mesh.expectSignedIn(u.signIn(mesh.stepUpURL("mfa"), mallory))
 			}
 			if tc.revoked {
 				mesh.revoke(keyring.RevokeSession, first.Session, false)
 			}
 
-			mesh.refused(u.signOut(tc.at), http.StatusOK, "ended in every region")
+			mesh.expectPage(u.signOut(tc.at), http.StatusOK, "ended in every region")
 			u.wantSignedOutAt("billing", "wiki")
 		})
 	}
@@ -54,13 +54,13 @@ func TestSignOutCoversStepUpAfterAccountCookieBecameUnreadable(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
 
-	u.keep(mesh.url("eu", "auth", "/"), session.CookiePrefix+"account", "sealed-with-a-replaced-key")
-	mesh.greeted(u.signIn(mesh.stepUpURL("mfa"), mallory))
+	u.setCookie(mesh.url("eu", "auth", "/"), session.CookiePrefix+"account", "sealed-with-a-replaced-key")
+	mesh.expectSignedIn(u.signIn(mesh.stepUpURL("mfa"), mallory))
 
-	mesh.refused(u.signOut("billing"), http.StatusOK, "ended in every region")
+	mesh.expectPage(u.signOut("billing"), http.StatusOK, "ended in every region")
 	u.wantSignedOutAt("billing", "wiki")
 }
 
@@ -68,60 +68,60 @@ func TestSignOutCoversStepUpAtProxyThatCannotVerifyThePreviousSession(t *testing
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u, auth := mesh.user(), mesh.url("eu", "auth", "/")
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
 
-	u.keep(auth, session.CookiePrefix+"account", "sealed-with-a-replaced-key")
-	u.keep(auth, session.CookieName, "signed-by-an-unknown-proxy")
-	mesh.greeted(u.signIn(mesh.stepUpURL("mfa"), mallory))
+	u.setCookie(auth, session.CookiePrefix+"account", "sealed-with-a-replaced-key")
+	u.setCookie(auth, session.CookieName, "signed-by-an-unknown-proxy")
+	mesh.expectSignedIn(u.signIn(mesh.stepUpURL("mfa"), mallory))
 
-	mesh.refused(u.signOut("billing"), http.StatusOK, "ended in every region")
+	mesh.expectPage(u.signOut("billing"), http.StatusOK, "ended in every region")
 	u.wantSignedOutAt("billing", "wiki")
 }
 
-func TestKnowingASessionIDDoesNotJoinItsBrowser(t *testing.T) {
+func TestForgedBrowserCookieCannotSignOutAnotherUser(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	victim, stranger, billing := mesh.user(), mesh.user(), mesh.url("eu", "billing", "/")
-	id := mesh.greeted(victim.signIn(billing, ana)).Session
+	id := mesh.expectSignedIn(victim.signIn(billing, ana)).Session
 
-	stranger.keep(mesh.url("eu", "auth", "/"), session.CookiePrefix+"browser", id+".guess")
-	mesh.greeted(stranger.signIn(billing, mallory))
-	mesh.refused(stranger.signOut("billing"), http.StatusOK, "ended in every region")
+	stranger.setCookie(mesh.url("eu", "auth", "/"), session.CookiePrefix+"browser", id+".guess")
+	mesh.expectSignedIn(stranger.signIn(billing, mallory))
+	mesh.expectPage(stranger.signOut("billing"), http.StatusOK, "ended in every region")
 
-	mesh.greeted(victim.get(billing))
+	mesh.expectSignedIn(victim.get(billing))
 }
 
 func TestSignOutWithExpiredTokenAndNoLeader(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u, billing := mesh.user(), mesh.url("eu", "billing", "/")
-	g := mesh.greeted(u.signIn(billing, ana))
-	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
-	mesh.ended.noLeader.Store(true)
+	g := mesh.expectSignedIn(u.signIn(billing, ana))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
+	mesh.leader.noLeader.Store(true)
 
 	// An attacker who knows the session ID cannot end the session, even by getting the user to follow a link.
 	stranger := mesh.user()
-	stranger.keep(billing, session.RenewalCookie, g.Session+".guess")
+	stranger.setCookie(billing, session.RenewalCookie, g.Session+".guess")
 	page := stranger.signOut("billing")
-	mesh.refused(page, http.StatusOK, "could not be confirmed")
-	mesh.refused(u.get(page.Request.URL.String()), http.StatusOK, "still signed in here")
+	mesh.expectPage(page, http.StatusOK, "could not be confirmed")
+	mesh.expectPage(u.get(page.Request.URL.String()), http.StatusOK, "still signed in here")
 
-	u.keep(billing, session.CookieName, "")
-	mesh.refused(u.signOut("billing"), http.StatusOK, "ended on this server")
+	u.setCookie(billing, session.CookieName, "")
+	mesh.expectPage(u.signOut("billing"), http.StatusOK, "ended on this server")
 	u.wantSignedOutAt("wiki")
 }
 
-func TestPendingSignOutStopsTickets(t *testing.T) {
+func TestPendingSignOutInvalidatesEarlierTickets(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
-	mesh.ended.noLeader.Store(true)
+	mesh.leader.noLeader.Store(true)
 	u.signOut("auth")
 
 	u.get(ticket)
-	if u.has("billing") {
+	if u.hasSessionCookie("billing") {
 		t.Error("a ticket issued before the sign-out gave a session, want none")
 	}
 }
@@ -130,8 +130,8 @@ func TestSAMLLogoutWaitsForLeader(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p, u := mesh.samlProvider(""), mesh.user()
-	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
-	mesh.refused(u.get(p.server.URL+"/logout"), http.StatusServiceUnavailable, "cannot be verified right now")
+	mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+	mesh.expectPage(u.get(p.server.URL+"/logout"), http.StatusServiceUnavailable, "cannot be verified right now")
 
 	mesh.clock.Add(3600) // long enough for the logout request to expire
 	p.leaderReturns()
@@ -139,7 +139,7 @@ func TestSAMLLogoutWaitsForLeader(t *testing.T) {
 	defer cancel()
 	mesh.regions["eu"].outbox.Drain(ctx)
 
-	if who := mesh.ended.who; len(who) != 1 || who[0].Subject != "corp/"+ana {
+	if who := mesh.leader.endedSessions; len(who) != 1 || who[0].Subject != "corp/"+ana {
 		t.Errorf("ended sessions = %+v, want only ana's at the provider corp", who)
 	}
 }

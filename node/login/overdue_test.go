@@ -13,7 +13,7 @@ import (
 
 // loseLeader makes this moment the proxies' last contact with the leader.
 func (mesh *testMesh) loseLeader() {
-	mesh.ended.signIn.Store(nil)
+	mesh.leader.signIn.Store(nil)
 	mesh.leaderLostAt.Store(new(mesh.now()))
 }
 
@@ -63,12 +63,12 @@ func TestOverdueSignInIsNotRenewedWithoutLeader(t *testing.T) {
 			mesh.clock.Add(3600)
 			tc.change(mesh)
 
-			mesh.wantRenewal(mesh.resume(r), tc.want)
+			mesh.wantRenewal(mesh.startRenewal(r), tc.want)
 		})
 	}
 }
 
-func TestPastProviderOutageRenewsNothing(t *testing.T) {
+func TestOverdueSignInRenewsOnlyDuringProviderOutage(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
@@ -78,7 +78,7 @@ func TestPastProviderOutageRenewsNothing(t *testing.T) {
 
 	for _, down := range []bool{false, true, false} {
 		mesh.idps["dev"].down.Store(down)
-		mesh.wantRenewal(mesh.resume(r), down)
+		mesh.wantRenewal(mesh.startRenewal(r), down)
 		mesh.clock.Add(61)
 	}
 }
@@ -92,13 +92,13 @@ func TestUncheckedTokenDoesNotOutlastRecheck(t *testing.T) {
 		r := mesh.idleBrowser("secret")
 		mesh.clock.Add(2 * 3600)
 
-		if _, s, err := mesh.resume(r).Wait(t.Context()); err != nil || s.Expires.Sub(s.IssuedAt) != want {
+		if _, s, err := mesh.startRenewal(r).Wait(t.Context()); err != nil || s.Expires.Sub(s.IssuedAt) != want {
 			t.Errorf("with recheck %s: renewed session = %+v (error %v), want a lifetime of %s", recheck, s, err, want)
 		}
 	}
 }
 
-func TestOnlyUnexpiredTokenShowsActiveUser(t *testing.T) {
+func TestOverdueRenewalRequiresTokenUnexpiredAtLeaderLoss(t *testing.T) {
 	t.Parallel()
 	for lostAfterExpiry, want := range map[int64]bool{-10: true, 10: false} { // in seconds; both values are within the allowed clock skew
 		mesh := newTestMesh(t)
@@ -113,11 +113,11 @@ func TestOnlyUnexpiredTokenShowsActiveUser(t *testing.T) {
 		mesh.clock.Add(int64(session.UncheckedLife.Seconds()) + lostAfterExpiry)
 		mesh.loseLeader()
 
-		mesh.wantRenewal(eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.renewable(), have), want)
+		mesh.wantRenewal(eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.requestWithRenewalCookie(), have), want)
 	}
 }
 
-func TestRecentCheckAtProxyCountsForOlderToken(t *testing.T) {
+func TestRecentCheckOnProxyAllowsRenewingOlderToken(t *testing.T) {
 	t.Parallel()
 	// The check counts only if the proxy's view is newer than it. An older view may lack a change to the
 	// user's groups.
@@ -127,11 +127,11 @@ func TestRecentCheckAtProxyCountsForOlderToken(t *testing.T) {
 		idle := mesh.idleBrowser("secret")
 		mesh.keepSignIn()
 		mesh.clock.Add(2 * 3600)
-		mesh.wantRenewal(mesh.regions["eu"].login.Renew(mesh.views.Load(), "wiki.localhost", mesh.renewable(), nil), true)
+		mesh.wantRenewal(mesh.regions["eu"].login.Renew(mesh.views.Load(), "wiki.localhost", mesh.requestWithRenewalCookie(), nil), true)
 
 		mesh.clock.Add(secondsUntilLoss)
 		mesh.loseLeader()
 
-		mesh.wantRenewal(mesh.resume(idle), want)
+		mesh.wantRenewal(mesh.startRenewal(idle), want)
 	}
 }

@@ -17,18 +17,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestThePortalListsWhatTheUserMayOpen(t *testing.T) {
+func TestPortalListsApplicationsThatUserMayAccess(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	page := u.get(mesh.url("us", "auth", "/")) // without a session, this shows the provider chooser
-	page = u.get(mesh.chosen(page, "dev"))
+	page = u.get(mesh.providerLink(page, "dev"))
 	page, err := u.submit(page, ana)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	mesh.refused(page, http.StatusOK, "You can access 2 applications")
+	mesh.expectPage(page, http.StatusOK, "You can access 2 applications")
 	want := []string{signOutPath, mesh.url("us", "billing", "/")} // the TCP route db is listed with a command instead of a link
 	if got := links(t, page); !slices.Equal(got, want) {
 		t.Errorf("portal links = %q, want %q (only sign-out and billing)", got, want)
@@ -39,13 +39,13 @@ func TestThePortalListsWhatTheUserMayOpen(t *testing.T) {
 		t.Errorf("the portal path on another host led to %s, want the sign-in host's portal", again.Request.URL)
 	}
 
-	g := mesh.greeted(u.get(want[1]))
+	g := mesh.expectSignedIn(u.get(want[1]))
 	if g.Email != ana {
 		t.Errorf("identity at billing = %+v, want ana", g)
 	}
 }
 
-func TestThePortalSaysWhomToAskOnlyIfTheNameIsKnown(t *testing.T) {
+func TestPortalSearchShowsContactOnlyForExactName(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.apply(strings.NewReplacer(
@@ -64,7 +64,7 @@ allow: [{authenticated: true}]
 `)
 
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("us", "billing", "/"), ana))
 	billing, wiki := mesh.url("us", "billing", "/"), "You do not have access to The Wiki"
 
 	for name, test := range map[string]struct {
@@ -86,7 +86,7 @@ allow: [{authenticated: true}]
 	} {
 		page := u.get(mesh.url("us", "auth", "/.iapmesh/routes?q="+url.QueryEscape(test.asked)))
 		for _, text := range test.texts {
-			mesh.refused(page, http.StatusOK, text)
+			mesh.expectPage(page, http.StatusOK, text)
 		}
 		if strings.Contains(body(t, page), test.hidden) {
 			t.Errorf("%s: the search page contains %q, want it hidden", name, test.hidden)
@@ -97,7 +97,7 @@ allow: [{authenticated: true}]
 	}
 }
 
-func TestPagesThatAreNotThere(t *testing.T) {
+func TestUnknownPathsAndBadRequestsGetErrorStatus(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
@@ -133,7 +133,7 @@ func TestPagesThatAreNotThere(t *testing.T) {
 }
 
 // restrictToBilling limits the region's proxy to the billing route with a route selector.
-func (mesh *testMesh) narrow(region string) {
+func (mesh *testMesh) restrictToBilling(region string) {
 	mesh.commit(func(c *keyring.Contents) {
 		n := *c.Nodes[region]
 		n.RouteSelector = "billing"
@@ -141,7 +141,7 @@ func (mesh *testMesh) narrow(region string) {
 	})
 }
 
-func TestANodeOfFewRoutesOpensNoOthersByWayOfANodeOfAll(t *testing.T) {
+func TestRouteRestrictedProxyCannotEscalateThroughUnrestrictedProxy(t *testing.T) {
 	t.Parallel()
 	forged := func(mesh *testMesh) (string, *session.Session) {
 		token, s, err := mesh.regions["us"].minter.Mint(mesh.views.Load(),
@@ -154,12 +154,12 @@ func TestANodeOfFewRoutesOpensNoOthersByWayOfANodeOfAll(t *testing.T) {
 	t.Run("its session at the sign-in host", func(t *testing.T) {
 		t.Parallel()
 		mesh := newTestMesh(t)
-		mesh.narrow("us")
+		mesh.restrictToBilling("us")
 		token, s := forged(mesh)
 		u := mesh.user()
 
 		for _, host := range []string{"wiki", "billing"} {
-			u.keep(mesh.url("eu", "auth", "/"), session.CookieName, token)
+			u.setCookie(mesh.url("eu", "auth", "/"), session.CookieName, token)
 			page := u.get(mesh.url("eu", host, "/"))
 			if strings.Contains(body(t, page), s.ID) || page.StatusCode != http.StatusOK {
 				t.Errorf("visit to %s with the restricted proxy's session returned status %d, want 200 with a sign-in page that does not use the session",
@@ -174,41 +174,41 @@ func TestANodeOfFewRoutesOpensNoOthersByWayOfANodeOfAll(t *testing.T) {
 	t.Run("its ticket", func(t *testing.T) {
 		t.Parallel()
 		mesh := newTestMesh(t)
-		mesh.narrow("us")
+		mesh.restrictToBilling("us")
 		u := mesh.user()
-		out, back := move(mesh, "eu", "us", "/.iapmesh/sign_in"), move(mesh, "us", "eu", handoffPath)
-		u.steer = func(to *url.URL) error { return errors.Join(out(to), back(to)) }
+		out, back := switchRegion(mesh, "eu", "us", "/.iapmesh/sign_in"), switchRegion(mesh, "us", "eu", handoffPath)
+		u.onRedirect = func(to *url.URL) error { return errors.Join(out(to), back(to)) }
 
 		page := u.signIn(mesh.url("eu", "billing", "/"), ana)
-		mesh.refused(page, http.StatusBadRequest, "cannot be completed")
-		if u.has("billing") {
+		mesh.expectPage(page, http.StatusBadRequest, "cannot be completed")
+		if u.hasSessionCookie("billing") {
 			t.Error("the unrestricted proxy issued a session for a ticket from the billing-only proxy, want none")
 		}
 	})
 	t.Run("among nodes of the same routes", func(t *testing.T) {
 		t.Parallel()
 		mesh := newTestMesh(t)
-		mesh.narrow("us")
-		mesh.narrow("eu")
+		mesh.restrictToBilling("us")
+		mesh.restrictToBilling("eu")
 		u := mesh.user()
-		u.steer = move(mesh, "eu", "us", handoffPath)
-		mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+		u.onRedirect = switchRegion(mesh, "eu", "us", handoffPath)
+		mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	})
 }
 
-func TestALoginNeedsSomethingToStandOn(t *testing.T) {
+func TestNewRejectsEmptyConfig(t *testing.T) {
 	t.Parallel()
 	if _, err := login.New(login.Config{}); !fault.Is(err, fault.Internal) {
 		t.Errorf("New with an empty Config: got error %v, want Internal", err)
 	}
 }
 
-func TestMetricsTellHowSignInsEnded(t *testing.T) {
+func TestMetricsCountSignInOutcomes(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
 
 	mesh.idps["dev"].down.Store(true)
 	// Changing the provider's settings forces a new discovery request, which fails.
@@ -240,7 +240,7 @@ func TestMetricsTellHowSignInsEnded(t *testing.T) {
 	}
 }
 
-func TestPortalAsksTheRegionOfTheApplication(t *testing.T) {
+func TestPortalEvaluatesPolicyInApplicationRegion(t *testing.T) {
 	t.Parallel()
 	for region, listed := range map[string]bool{"eu": false, "us": true} { // the key is the application's region
 		mesh := newTestMesh(t)
@@ -252,14 +252,14 @@ cedar: |
 `)
 
 		u, billing := mesh.user(), mesh.url("us", "billing", "/")
-		mesh.greeted(u.signIn(billing, ana))
+		mesh.expectSignedIn(u.signIn(billing, ana))
 		if got := links(t, u.get(mesh.url("us", "auth", "/"))); slices.Contains(got, billing) != listed {
 			t.Errorf("with billing in region %s: portal links = %q, want billing listed = %v", region, got, listed)
 		}
 	}
 }
 
-func TestThePortalListsAnMCPServerForWhoMayCallSomeTools(t *testing.T) {
+func TestPortalListsMCPServerIfSomeToolsAreAllowed(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	server := func(name, rules string) string {
@@ -270,7 +270,7 @@ func TestThePortalListsAnMCPServerForWhoMayCallSomeTools(t *testing.T) {
 		server("tickets", "allow: [{authenticated: true, methods: write, tools: [get_*]}]\ndeny: [{tools: [get_key]}]"))
 
 	u, tickets := mesh.user(), mesh.url("us", "tickets", "/")
-	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("us", "billing", "/"), ana))
 
 	page := u.get(mesh.url("us", "auth", "/"))
 	if text := body(t, page); !strings.Contains(text, "MCP servers") || !strings.Contains(text, tickets) ||
@@ -282,14 +282,14 @@ func TestThePortalListsAnMCPServerForWhoMayCallSomeTools(t *testing.T) {
 
 // The portal lists the route because the user has access. The route's own error page explains that the
 // node's view is stale.
-func TestThePortalListsARouteForWhichTheViewIsTooOld(t *testing.T) {
+func TestPortalListsRouteDespiteStaleView(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t) // its nodes do not know the age of their view, so it counts as stale
 	mesh.apply(mesh.yaml() + "---\nkind: Route\nname: payroll\nhosts: [payroll.localhost]\nidentity_providers: [dev]\n" +
 		"upstreams: [{url: http://10.0.0.6:8080}]\nallow: [{authenticated: true}]\nmax_staleness: 1m\non_stale: deny\n")
 
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("us", "billing", "/"), ana))
 	if text := body(t, u.get(mesh.url("us", "auth", "/"))); !strings.Contains(text, "payroll") {
 		t.Errorf("the portal does not list payroll, want it listed; page: %s", text)
 	}

@@ -8,7 +8,7 @@ import (
 
 // In each case, the fake provider sends the discovery document and claims that the real provider's
 // documentation describes.
-func TestAPresetSaysWhatIsSpecial(t *testing.T) {
+func TestPresetSetsScopesGroupsClaimAndSignOutURL(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		preset    string
@@ -33,7 +33,7 @@ func TestAPresetSaysWhatIsSpecial(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.discovery = func(d map[string]any) {
 				for key, value := range test.discovery {
 					d[key] = value
@@ -51,17 +51,17 @@ func TestAPresetSaysWhatIsSpecial(t *testing.T) {
 			mesh.apply(strings.Replace(text, "dev/engineering", "dev/eng", 1))
 
 			u, scope := mesh.user(), ""
-			u.steer = func(to *url.URL) error {
+			u.onRedirect = func(to *url.URL) error {
 				if to.Path == "/authorize" {
 					scope = to.Query().Get("scope")
 				}
 				return nil
 			}
-			if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); !got.Allowed || scope != test.scope {
+			if got := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/"))); !got.Allowed || scope != test.scope {
 				t.Errorf("identity = %+v with requested scope %q, want access allowed and scope %q", got, scope, test.scope)
 			}
 
-			to := next(u.signOut("billing"))
+			to := refreshTarget(u.signOut("billing"))
 			if want := test.signOut; want == "" && to != "" || !strings.Contains(to, want) {
 				t.Errorf("sign-out redirects to %q, want it to contain %q (no redirect if that is empty)", to, want)
 			}

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestWithoutALeaderNoProxyExtendsTheTokenOfAPrivateNode(t *testing.T) {
+func TestOnlyPrivateProxyExtendsItsOwnTokenWithoutLeader(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
@@ -30,19 +30,19 @@ func TestWithoutALeaderNoProxyExtendsTheTokenOfAPrivateNode(t *testing.T) {
 
 	mesh.clock.Add(55 * 60)
 	for name, extends := range map[string]bool{"us": true, "eu": false} {
-		renewal := mesh.regions[name].login.Renew(mesh.views.Load(), "billing.localhost", mesh.renewable(), have)
+		renewal := mesh.regions[name].login.Renew(mesh.views.Load(), "billing.localhost", mesh.requestWithRenewalCookie(), have)
 		if _, _, err := renewal.Wait(t.Context()); (err == nil) != extends {
 			t.Errorf("renewal at proxy %s: got error %v, want success = %v", name, err, extends)
 		}
 	}
 }
 
-func TestAfterTheRevocationOfAPrivateNodeItsHostsNeedANewSignIn(t *testing.T) {
+func TestRevokingPrivateProxyForcesSignInOnItsHosts(t *testing.T) {
 	t.Parallel()
 	commandLine := commandLinePath(oauth2.S256ChallengeFromVerifier("verifier"))
 	for name, tc := range map[string]struct {
-		host, path string
-		anew       bool
+		host, path    string
+		wantNewSignIn bool
 	}{
 		"its host":       {"billing", "/.iapmesh/sign_in?rd=/", true},
 		"another host":   {"wiki", "/", false},
@@ -50,7 +50,7 @@ func TestAfterTheRevocationOfAPrivateNodeItsHostsNeedANewSignIn(t *testing.T) {
 	} {
 		mesh := newTestMesh(t)
 		u := mesh.user()
-		mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+		mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 		signIns := func() int {
 			return len(slices.DeleteFunc(u.hostsAndPaths(len(u.hops)), func(at string) bool { return at != "auth"+callbackPath }))
 		}
@@ -64,9 +64,9 @@ func TestAfterTheRevocationOfAPrivateNodeItsHostsNeedANewSignIn(t *testing.T) {
 
 		page := u.get(mesh.url("eu", tc.host, tc.path))
 		anew := signIns() > before || page.Header.Get("X-Iapmesh-Response") == "sign_in_choose"
-		if page.StatusCode != http.StatusOK || anew != tc.anew {
+		if page.StatusCode != http.StatusOK || anew != tc.wantNewSignIn {
 			t.Errorf("%s: got %s via %v, want 200 with a new sign-in = %v",
-				name, page.Status, u.hostsAndPaths(len(u.hops)), tc.anew)
+				name, page.Status, u.hostsAndPaths(len(u.hops)), tc.wantNewSignIn)
 		}
 	}
 }

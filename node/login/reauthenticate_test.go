@@ -13,13 +13,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
+func TestRevokedUserMustReauthenticate(t *testing.T) {
 	t.Parallel()
 	const day = 24 * time.Hour
 	for name, tc := range map[string]struct {
-		revoked time.Duration   // how long ago the user was revoked
-		times   []time.Duration // the age of auth_time in each successive ID token; 0 omits the claim
-		in      bool
+		revoked      time.Duration   // how long ago the user was revoked
+		times        []time.Duration // the age of auth_time in each successive ID token; 0 omits the claim
+		wantSignedIn bool
 	}{
 		"authenticated since":     {time.Hour, []time.Duration{time.Minute}, true},
 		"gives credentials":       {time.Hour, []time.Duration{day, time.Second}, true},
@@ -32,7 +32,7 @@ func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.claims = func(c map[string]any) {
 				if ago := tc.times[min(len(e.prompts), len(tc.times))-1]; ago != 0 {
 					c["auth_time"] = mesh.now().Add(-ago).Unix()
@@ -46,12 +46,12 @@ func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
 
 			page := mesh.user().get(mesh.url("eu", "billing", "/"))
 			switch {
-			case tc.in:
-				mesh.greeted(page)
+			case tc.wantSignedIn:
+				mesh.expectSignedIn(page)
 			case tc.times[1] == 0:
-				mesh.refused(page, http.StatusForbidden, "signing in again will not help")
+				mesh.expectPage(page, http.StatusForbidden, "signing in again will not help")
 			default:
-				mesh.refused(page, http.StatusForbidden, "Sign out at dev")
+				mesh.expectPage(page, http.StatusForbidden, "Sign out at dev")
 			}
 
 			var prompts []string
@@ -65,10 +65,10 @@ func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
 	}
 }
 
-func TestDexPresetKeepsTheCheckAfterARevocation(t *testing.T) {
+func TestDexPresetStillRequiresAuthTimeAfterRevocation(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	mesh.apply(strings.NewReplacer("name: dev\n", "name: dev\npreset: dex\n",
 		mesh.idps["dev"].server.URL, e.server.URL).Replace(mesh.yaml()))
 	mesh.commit(func(c *keyring.Contents) {
@@ -76,10 +76,10 @@ func TestDexPresetKeepsTheCheckAfterARevocation(t *testing.T) {
 			Value: "dev/1", At: mesh.now(), ExpiresAt: mesh.now().Add(keyring.ReauthenticationPeriod), Revision: mesh.at}
 	})
 
-	mesh.refused(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "auth_time")
+	mesh.expectPage(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "auth_time")
 }
 
-func TestARevokedUserOfSAMLNeedsALaterAuthnInstant(t *testing.T) {
+func TestRevokedSAMLUserNeedsLaterAuthnInstant(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
@@ -93,7 +93,7 @@ func TestARevokedUserOfSAMLNeedsALaterAuthnInstant(t *testing.T) {
 
 	revoke(mesh.now().Add(-time.Hour))
 	u := mesh.user()
-	mesh.greeted(u.form(p.answer(u, hr), nil))
+	mesh.expectSignedIn(u.form(p.answer(u, hr), nil))
 
 	revoke(mesh.now().Add(time.Hour))
 	u = mesh.user()
@@ -107,13 +107,13 @@ func TestARevokedUserOfSAMLNeedsALaterAuthnInstant(t *testing.T) {
 func TestBrowserReauthenticatesOnceAfterRefusedRefresh(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil() // this provider sends no auth_time
+	e := mesh.startScriptedProvider() // this provider sends no auth_time
 	laptop, phone, billing := mesh.user(), mesh.user(), mesh.url("eu", "billing", "/")
 
 	visit := func(u *user, want ...string) offline.Cutoff {
 		t.Helper()
 		mesh.clock.Add(2 * 3600)
-		id := mesh.greeted(u.get(billing)).Session
+		id := mesh.expectSignedIn(u.get(billing)).Session
 
 		var prompts []string
 		for len(e.prompts) > 0 {
@@ -138,7 +138,7 @@ func TestBrowserReauthenticatesOnceAfterRefusedRefresh(t *testing.T) {
 	// Abandoning the provider's login page does not count as reauthentication.
 	laptop.stopAt("/authorize")
 	laptop.get(billing)
-	laptop.goOn()
+	laptop.followRedirects()
 	reauthenticated := visit(laptop, "login")
 
 	refuse(second) // a late refusal of an earlier sign-in, which another host was still using

@@ -8,12 +8,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-func TestARevokedRefreshTokenEndsAtTheProvider(t *testing.T) {
+func TestRevokeInvalidatesRefreshTokenAtProvider(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	go func() { _ = mesh.regions["eu"].login.Run(t.Context()) }()
-	mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing", "/"), ana))
-	in := <-mesh.ended.kept
+	mesh.expectSignedIn(mesh.user().signIn(mesh.url("eu", "billing", "/"), ana))
+	in := <-mesh.leader.kept
 
 	r := login.NewRefresher(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now)
 	r.Patient()

@@ -19,7 +19,7 @@ import (
 // A browser's requests share a renewed token for one minute, but never once that token is itself due for
 // renewal. That can happen because tokens may last only a minute, and a virtual machine may have been
 // paused.
-func TestRequestsShareANewTokenWhileItIsNew(t *testing.T) {
+func TestRequestsShareRenewedTokenWhileFresh(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		life   string
@@ -37,10 +37,10 @@ func TestRequestsShareANewTokenWhileItIsNew(t *testing.T) {
 			mesh := newTestMesh(t)
 			mesh.stopClock()
 			mesh.apply(strings.Replace(mesh.yaml(), "regions:", "session: {token: "+tc.life+"}\nregions:", 1))
-			mesh.ended.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()), Revision: state.RevisionProto(mesh.at),
+			mesh.leader.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()), Revision: state.RevisionProto(mesh.at),
 				Identity: signins.IdentityProto(identity.Identity{Subject: "dev/ana"})})
 
-			r := mesh.renewable()
+			r := mesh.requestWithRenewalCookie()
 			renew := func() string {
 				t.Helper()
 				token, _, err := mesh.regions["eu"].login.Renew(mesh.views.Load(), "billing.localhost", r, nil).Wait(t.Context())
@@ -63,9 +63,9 @@ func TestTokenOfRevokedKeyIsNotSharedAgain(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
-	mesh.ended.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()), Revision: state.RevisionProto(mesh.at),
+	mesh.leader.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()), Revision: state.RevisionProto(mesh.at),
 		Identity: signins.IdentityProto(identity.Identity{Subject: "dev/ana"})})
-	first, s, err := mesh.resume(mesh.renewable()).Wait(t.Context())
+	first, s, err := mesh.startRenewal(mesh.requestWithRenewalCookie()).Wait(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,13 +77,13 @@ func TestTokenOfRevokedKeyIsNotSharedAgain(t *testing.T) {
 	})
 
 	// The proxy has no new key yet, so a new renewal must say "try again".
-	if token, _, err := mesh.resume(mesh.renewable()).Wait(t.Context()); token == first || !fault.Is(err, fault.Unavailable) {
+	if token, _, err := mesh.startRenewal(mesh.requestWithRenewalCookie()).Wait(t.Context()); token == first || !fault.Is(err, fault.Unavailable) {
 		t.Errorf("got the same token: %v, and the error %v; want a new renewal", token == first, err)
 	}
 }
 
 // requestWithRenewalCookie returns a browser request that has a renewal cookie and no session token.
-func (mesh *testMesh) renewable() *http.Request {
+func (mesh *testMesh) requestWithRenewalCookie() *http.Request {
 	mesh.t.Helper()
 	r, err := http.NewRequestWithContext(mesh.t.Context(), http.MethodGet, mesh.url("eu", "billing", "/"), nil)
 	if err != nil {
@@ -95,7 +95,7 @@ func (mesh *testMesh) renewable() *http.Request {
 
 // While the leader is unavailable, a user who makes a request every few minutes stays signed in, until the
 // last check with the identity provider is too old.
-func TestWithoutALeaderATokenGetsAShortSuccessor(t *testing.T) {
+func TestTokenIsExtendedBrieflyWithoutLeader(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		age     time.Duration // the age of the token, which lasts an hour
@@ -121,7 +121,7 @@ func TestWithoutALeaderATokenGetsAShortSuccessor(t *testing.T) {
 			}
 
 			mesh.clock.Add(int64(tc.age / time.Second))
-			_, next, err := eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
+			_, next, err := eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.requestWithRenewalCookie(), have).Wait(t.Context())
 			var more time.Duration
 			if err == nil {
 				more = next.Expires.Sub(have.Expires)
@@ -134,7 +134,7 @@ func TestWithoutALeaderATokenGetsAShortSuccessor(t *testing.T) {
 	}
 }
 
-func TestRenewalThatOvertakesItsSignInKeepsTheSession(t *testing.T) {
+func TestRenewalSucceedsWhileSignInIsStillQueued(t *testing.T) {
 	t.Parallel()
 	for _, queued := range []bool{true, false} {
 		mesh := newTestMesh(t)
@@ -151,9 +151,9 @@ func TestRenewalThatOvertakesItsSignInKeepsTheSession(t *testing.T) {
 
 		// The leader is back, and does not know the sign-in.
 		mesh.clock.Add(55 * 60)
-		mesh.ended.signIn.Store(&iapmeshv1.SignIn{})
-		mesh.ended.late.Store(1)
-		_, _, err = eu.login.Renew(view, "billing.localhost", mesh.renewable(), have).Wait(t.Context())
+		mesh.leader.signIn.Store(&iapmeshv1.SignIn{})
+		mesh.leader.late.Store(1)
+		_, _, err = eu.login.Renew(view, "billing.localhost", mesh.requestWithRenewalCookie(), have).Wait(t.Context())
 
 		if renewed := err == nil; renewed != queued {
 			t.Errorf("with the sign-in queued = %t, the renewal returned error %v; want success only if it is queued",
@@ -162,7 +162,7 @@ func TestRenewalThatOvertakesItsSignInKeepsTheSession(t *testing.T) {
 	}
 }
 
-func TestWithoutALeaderAConnectionGetsNoTokenForItsBrowser(t *testing.T) {
+func TestConnectionOnlySessionExtendsWithoutBrowserToken(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
@@ -175,14 +175,14 @@ func TestWithoutALeaderAConnectionGetsNoTokenForItsBrowser(t *testing.T) {
 	}
 
 	mesh.clock.Add(55 * 60)
-	token, next, err := eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
+	token, next, err := eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.requestWithRenewalCookie(), have).Wait(t.Context())
 	if token != "" || !errors.Is(err, signins.ErrAskBrowser) || next == nil || !next.Expires.After(have.Expires) {
 		t.Errorf("Renew = token %q, session %+v, error %v; want no token, a session that expires later, and ErrAskBrowser",
 			token, next, err)
 	}
 }
 
-func TestAnOpenCallGetsASessionButNoToken(t *testing.T) {
+func TestRenewOpenExtendsSessionWithoutIssuingToken(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
@@ -194,7 +194,7 @@ func TestAnOpenCallGetsASessionButNoToken(t *testing.T) {
 	}
 
 	mesh.clock.Add(55 * 60) // the leader stays unavailable
-	token, next, _ := eu.login.RenewOpen(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
+	token, next, _ := eu.login.RenewOpen(mesh.views.Load(), "billing.localhost", mesh.requestWithRenewalCookie(), have).Wait(t.Context())
 	if token != "" || next == nil || !next.Expires.After(have.Expires) {
 		t.Errorf("RenewOpen = token %q, session %+v; want no token and a session that expires later", token, next)
 	}

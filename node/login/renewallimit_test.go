@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestMadeUpRenewalsAreLimited(t *testing.T) {
+func TestForgedRenewalsAreRateLimitedPerAddress(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock() // otherwise a slow machine could stay below the rate limit
@@ -29,7 +29,7 @@ func TestMadeUpRenewalsAreLimited(t *testing.T) {
 	t.Error("none of 2000 forged renewals got status 429, want a rate limit")
 }
 
-func TestMadeUpRenewalsOfASessionAreLimited(t *testing.T) {
+func TestForgedRenewalsAreRateLimitedPerSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock() // otherwise a slow machine could stay below the rate limit
@@ -40,7 +40,7 @@ func TestMadeUpRenewalsOfASessionAreLimited(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		r := mesh.renewable()
+		r := mesh.requestWithRenewalCookie()
 		r.Header.Set("Cookie", fmt.Sprintf("%s=%s.%d", session.RenewalCookie, id, secret))
 		return eu.login.Renew(view, "billing.localhost", r, have) != nil
 	}

@@ -16,7 +16,7 @@ import (
 
 // Anyone can send requests to the endpoints for identity providers, so a proxy forwards only small requests
 // for known endpoints to the leader. Without a leader, it responds with Retry-After.
-func TestWhatAProxyPassesOn(t *testing.T) {
+func TestProxyFiltersProviderRequestsBeforeForwarding(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	for name, tc := range map[string]struct {
@@ -48,7 +48,7 @@ func TestWhatAProxyPassesOn(t *testing.T) {
 	}
 }
 
-func TestAStrangerDoesNotKeepProvidersFromReporting(t *testing.T) {
+func TestProviderEndpointsAreRateLimitedPerAddress(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
@@ -71,10 +71,10 @@ func TestAStrangerDoesNotKeepProvidersFromReporting(t *testing.T) {
 
 // Anyone can send logout tokens with an invalid signature. If each one made the leader fetch the provider's
 // keys, genuine logout requests would be stuck for as long as the provider does not respond.
-func TestWrongTokensDoNotAskAProviderAgainAndAgain(t *testing.T) {
+func TestInvalidLogoutTokensDoNotRefetchProviderKeys(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	var asked atomic.Int64
 	var works atomic.Bool
 	keys := mesh.serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -90,7 +90,7 @@ func TestWrongTokensDoNotAskAProviderAgainAndAgain(t *testing.T) {
 	refresher, mux := login.NewRefresher(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now),
 		http.NewServeMux()
 	refresher.Patient()
-	login.NewReports(login.ReportsConfig{Views: mesh.views, SignIns: mesh.ended, Refresher: refresher,
+	login.NewReports(login.ReportsConfig{Views: mesh.views, SignIns: mesh.leader, Refresher: refresher,
 		Logger: slog.New(slog.DiscardHandler), Now: mesh.now}).Handle(mux)
 
 	for _, tc := range []struct {
@@ -121,23 +121,23 @@ func TestWrongTokensDoNotAskAProviderAgainAndAgain(t *testing.T) {
 }
 
 // panickingSecrets is a secret store that closes used and then panics when a secret is opened.
-type defect struct{ used chan struct{} }
+type panickingSecrets struct{ used chan struct{} }
 
-func (d defect) Open(*keyring.Snapshot, string, string) ([]byte, error) {
+func (d panickingSecrets) Open(*keyring.Snapshot, string, string) ([]byte, error) {
 	close(d.used)
 	panic("a defect")
 }
 
-func TestALeaderSurvivesWhatItFetches(t *testing.T) {
+func TestReportsRunRecoversFromPanicWhilePolling(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.apply(strings.Replace(mesh.yaml(), "name: dev\n", "name: dev\nshared_signals: {audience: a, "+
 		"endpoint_url: 'https://idp.example.com/events', token: {secret: dev-client}}\n", 1))
 
-	logged, secrets := &lines{}, defect{make(chan struct{})}
+	logged, secrets := &logBuffer{}, panickingSecrets{make(chan struct{})}
 	logger := slog.New(slog.NewTextHandler(logged, nil))
 	reports := login.NewReports(login.ReportsConfig{Refresher: login.NewRefresher(secrets, logger, mesh.now),
-		Views: mesh.views, SignIns: mesh.ended, Logger: logger, Now: mesh.now, Leading: func() bool { return true }})
+		Views: mesh.views, SignIns: mesh.leader, Logger: logger, Now: mesh.now, Leading: func() bool { return true }})
 
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()

@@ -20,12 +20,12 @@ func (mesh *testMesh) manyDomains() {
 		"billing.localhost", "billing.shop.localhost").Replace(mesh.yaml()))
 }
 
-func TestASignInReturnsOverTheReturnHostOfTheDomain(t *testing.T) {
+func TestSignInReturnsThroughDomainReturnHost(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.manyDomains()
 	u := mesh.user()
-	if g := mesh.greeted(u.signIn(mesh.url("eu", "billing.shop", "/x?y=z"), ana)); g.URI != "/x?y=z" || g.Email != ana {
+	if g := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing.shop", "/x?y=z"), ana)); g.URI != "/x?y=z" || g.Email != ana {
 		t.Errorf("identity = %+v, want ana at /x?y=z", g)
 	}
 
@@ -35,7 +35,7 @@ func TestASignInReturnsOverTheReturnHostOfTheDomain(t *testing.T) {
 		t.Errorf("last redirects of the sign-in = %q, want %q", got, want)
 	}
 
-	if u.has("auth.shop") {
+	if u.hasSessionCookie("auth.shop") {
 		t.Error("the return host has a session cookie, want none, because sign-out would have to remove it")
 	}
 	for _, c := range u.Client.Jar.Cookies(mesh.address("billing.shop", handoffPath)) {
@@ -45,14 +45,14 @@ func TestASignInReturnsOverTheReturnHostOfTheDomain(t *testing.T) {
 	}
 
 	before := len(u.hops)
-	mesh.greeted(u.get(mesh.url("us", "wiki.docs", "/")))
+	mesh.expectSignedIn(u.get(mesh.url("us", "wiki.docs", "/")))
 	for _, hop := range u.hops[before:] {
 		if !strings.Contains(hop, ".localhost") {
 			t.Errorf("signing in to a second domain was redirected to %q, want no visit to the identity provider", hop)
 		}
 	}
 
-	mesh.refused(u.signOut("wiki.docs"), http.StatusOK, "ended in every region")
+	mesh.expectPage(u.signOut("wiki.docs"), http.StatusOK, "ended in every region")
 	mesh.idps["dev"].EndSessions()
 	for _, host := range []string{"billing.shop", "wiki.docs"} {
 		if page := u.get(mesh.url("eu", host, "/")); strings.Contains(page.Request.URL.Host, host) {
@@ -62,7 +62,7 @@ func TestASignInReturnsOverTheReturnHostOfTheDomain(t *testing.T) {
 }
 
 // Each case tampers with the URL that delivers a ticket to the return host, or opens it on another host.
-func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
+func TestReturnHostRejectsTamperedTicketURL(t *testing.T) {
 	t.Parallel()
 	part := func(address, name string) string {
 		_, value, _ := strings.Cut(address, name+"=")
@@ -72,19 +72,19 @@ func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
 
 	for name, spoil := range map[string]func(t *testing.T, mesh *testMesh, u *user, own, wiki string) string{
 		"no cookie for the domain": func(t *testing.T, _ *testMesh, _ *user, own, _ string) string {
-			return with(t, own, "binding", "")
+			return withParam(t, own, "binding", "")
 		},
 		"a changed cookie": func(t *testing.T, _ *testMesh, _ *user, own, _ string) string {
-			return with(t, own, "binding", flip(part(own, "binding"), 30))
+			return withParam(t, own, "binding", flip(part(own, "binding"), 30))
 		},
 		"the cookie of another domain": func(t *testing.T, _ *testMesh, _ *user, own, wiki string) string {
-			return with(t, own, "binding", part(wiki, "binding"))
+			return withParam(t, own, "binding", part(wiki, "binding"))
 		},
 		"the ticket of another host": func(t *testing.T, _ *testMesh, _ *user, own, wiki string) string {
-			return with(t, own, "ticket", part(wiki, "ticket"))
+			return withParam(t, own, "ticket", part(wiki, "ticket"))
 		},
 		"the ticket of another browser": func(t *testing.T, mesh *testMesh, _ *user, own, _ string) string {
-			return with(t, own, "ticket", part(mesh.user().ticketURL(mesh.url("eu", "billing.shop", "/"), mallory), "ticket"))
+			return withParam(t, own, "ticket", part(mesh.user().ticketURL(mesh.url("eu", "billing.shop", "/"), mallory), "ticket"))
 		},
 		"at another return host": func(_ *testing.T, _ *testMesh, _ *user, own, _ string) string {
 			return strings.Replace(own, "auth.shop", "auth.docs", 1)
@@ -117,7 +117,7 @@ func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
 			}
 
 			page := u.get(spoil(t, mesh, u, own, u.ticketURL(mesh.url("eu", "wiki.docs", "/"), ana)))
-			mesh.refused(page, http.StatusBadRequest, "cannot be completed")
+			mesh.expectPage(page, http.StatusBadRequest, "cannot be completed")
 			if page.Request.URL.Query().Has("ticket") || page.Request.URL.Query().Has("binding") {
 				t.Errorf("the error page is served at %s, want a URL without ticket or binding", page.Request.URL)
 			}
@@ -130,7 +130,7 @@ func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
 
 // A return host must serve neither application content nor the sign-in host's pages, because a third-party
 // script or page on that host could read tickets.
-func TestAReturnHostServesNothingElse(t *testing.T) {
+func TestReturnHostServesOnlyHandoffs(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.manyDomains()

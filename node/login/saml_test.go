@@ -139,18 +139,18 @@ func (p *samlProvider) answer(u *user, address string) *http.Response {
 	return u.get(address)
 }
 
-func TestAUserSignsInWithSAML(t *testing.T) {
+func TestUserSignsInWithSAML(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	u := mesh.user()
 	hr := mesh.url("eu", "billing.shop", "/people?q=a")
 
-	g := mesh.greeted(u.form(p.answer(u, hr), nil))
+	g := mesh.expectSignedIn(u.form(p.answer(u, hr), nil))
 	if g.URI != "/people?q=a" || g.Email != ana || g.Subject != "corp/"+ana || !g.Allowed {
 		t.Errorf("identity = %+v, want ana from corp, allowed, at /people?q=a", g)
 	}
-	if again := mesh.greeted(u.get(mesh.url("us", "billing.shop", "/"))); again.Session != g.Session {
+	if again := mesh.expectSignedIn(u.get(mesh.url("us", "billing.shop", "/"))); again.Session != g.Session {
 		t.Errorf("session %s in the other region, want %s", again.Session, g.Session)
 	}
 	if _, has := u.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); !has {
@@ -176,7 +176,7 @@ var otherKey = sync.OnceValue(func() []byte {
 	return key
 })
 
-func TestASAMLAnswerCountsOnceInTheBrowserThatAskedForIt(t *testing.T) {
+func TestSAMLResponseIsSingleUseAndBoundToBrowser(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
@@ -184,20 +184,20 @@ func TestASAMLAnswerCountsOnceInTheBrowserThatAskedForIt(t *testing.T) {
 	answer := p.answer(u, hr)
 
 	thief := mesh.user()
-	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
+	mesh.expectPage(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
 	thief.get(hr) // gives the thief a sign-in attempt of their own
-	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
+	mesh.expectPage(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
 	if _, has := thief.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
 		t.Error("another browser got a session from the SAML response, want none")
 	}
 
-	mesh.greeted(u.form(answer, nil))
-	u.keep(hr, session.CookieName, "")
-	u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "")
-	mesh.refused(u.form(answer, nil), http.StatusBadRequest, "already used")
+	mesh.expectSignedIn(u.form(answer, nil))
+	u.setCookie(hr, session.CookieName, "")
+	u.setCookie(mesh.url("eu", "auth", "/"), session.CookieName, "")
+	mesh.expectPage(u.form(answer, nil), http.StatusBadRequest, "already used")
 }
 
-func TestASignInBegunAtTheSAMLProviderBeginsAgainHere(t *testing.T) {
+func TestIdPInitiatedSAMLSignInRestartsAtMesh(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
@@ -224,7 +224,7 @@ func TestASignInBegunAtTheSAMLProviderBeginsAgainHere(t *testing.T) {
 	}
 }
 
-func TestAnAnswerThatTookTooLongAsksAgain(t *testing.T) {
+func TestLateSAMLResponseRestartsSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
@@ -236,27 +236,27 @@ func TestAnAnswerThatTookTooLongAsksAgain(t *testing.T) {
 	}
 }
 
-func TestSigningOutSignsOutAtTheSAMLProviderToo(t *testing.T) {
+func TestSignOutAlsoSignsOutAtSAMLProvider(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	u := mesh.user()
-	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+	mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
 
 	page := u.signOut("billing.shop")
-	mesh.refused(page, http.StatusOK, "will now be signed out of corp, too")
-	mesh.refused(u.get(next(page)), http.StatusOK, "You are signed out of corp, too")
+	mesh.expectPage(page, http.StatusOK, "will now be signed out of corp, too")
+	mesh.expectPage(u.get(refreshTarget(page)), http.StatusOK, "You are signed out of corp, too")
 	if sessions, err := p.Store.List("/sessions/"); err != nil || len(sessions) != 0 {
 		t.Errorf("sessions at the provider after sign-out = %v (error %v), want none", sessions, err)
 	}
 }
 
-func TestAnotherAccountMeansAnotherSignInThere(t *testing.T) {
+func TestSwitchingSAMLAccountSetsForceAuthn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	u := mesh.user()
-	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+	mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
 
 	u.stopAt("/sso")
 	asked, err := u.get(mesh.url("eu", "billing.shop", "/.iapmesh/sign_in?account=other")).Location()
@@ -274,13 +274,13 @@ func TestAnotherAccountMeansAnotherSignInThere(t *testing.T) {
 	}
 }
 
-func TestASAMLProviderMayChangeItsKey(t *testing.T) {
+func TestSAMLProviderKeyRotationIsPickedUpAfterOneMinute(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	hr := mesh.url("eu", "billing.shop", "/")
 	u := mesh.user()
-	mesh.greeted(u.form(p.answer(u, hr), nil))
+	mesh.expectSignedIn(u.form(p.answer(u, hr), nil))
 
 	pair, err := tls.X509KeyPair(samltest.Key(), samltest.Key())
 	if err != nil {
@@ -291,7 +291,7 @@ func TestASAMLProviderMayChangeItsKey(t *testing.T) {
 	before := p.fetched.Load()
 	for range 3 {
 		u = mesh.user()
-		mesh.refused(u.form(p.answer(u, hr), nil), http.StatusForbidden, "sent an invalid response")
+		mesh.expectPage(u.form(p.answer(u, hr), nil), http.StatusForbidden, "sent an invalid response")
 	}
 	if n := p.fetched.Load(); n != before {
 		t.Errorf("the metadata was fetched again %d times within a minute, want 0", n-before)
@@ -299,10 +299,10 @@ func TestASAMLProviderMayChangeItsKey(t *testing.T) {
 
 	mesh.clock.Add(61)
 	u = mesh.user()
-	mesh.greeted(u.form(p.answer(u, hr), nil))
+	mesh.expectSignedIn(u.form(p.answer(u, hr), nil))
 }
 
-func TestAProviderThatTakesOnlyForms(t *testing.T) {
+func TestSAMLSignInWorksWithPOSTBindingOnly(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
@@ -314,13 +314,13 @@ func TestAProviderThatTakesOnlyForms(t *testing.T) {
 	if policy := ask.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "form-action https:;") {
 		t.Errorf("Content-Security-Policy = %q, want form-action https: so that browsers submit the form", policy)
 	}
-	first := mesh.greeted(u.form(u.form(ask, nil), nil))
+	first := mesh.expectSignedIn(u.form(u.form(ask, nil), nil))
 
 	// Switching accounts ends the first session, although the browser does not send its cookie with the SAML
 	// response.
 	page := u.form(u.get(mesh.url("eu", "billing.shop", "/.iapmesh/sign_in?account=other")), nil)
 	page = u.form(page, map[string]string{"user": "ana", "password": samlPassword})
-	if second := mesh.greeted(u.form(page, nil)); second.Session == first.Session ||
+	if second := mesh.expectSignedIn(u.form(page, nil)); second.Session == first.Session ||
 		mesh.views.Load().Keyring.Revocations[keyring.RevokeSession][first.Session] == nil {
 		t.Errorf("session after switching accounts = %s, want a new one, and the first session %s revoked",
 			second.Session, first.Session)
@@ -337,21 +337,21 @@ func (p *samlProvider) leaderListens() {
 func (p *samlProvider) leaderReturns() {
 	mesh, mux := p.mesh, http.NewServeMux()
 	login.NewReports(login.ReportsConfig{Refresher: login.NewRefresher(mesh.regions["eu"].secrets, slog.Default(), mesh.now),
-		Views: mesh.views, SignIns: mesh.ended, Logger: slog.Default(), Now: mesh.now}).Handle(mux)
-	mesh.ended.reports = mux
+		Views: mesh.views, SignIns: mesh.leader, Logger: slog.Default(), Now: mesh.now}).Handle(mux)
+	mesh.leader.reports = mux
 }
 
-func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {
+func TestSAMLLogoutRequestEndsSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	p.leaderListens()
 	u := mesh.user()
-	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
-	kept := <-mesh.ended.kept
+	mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+	kept := <-mesh.leader.kept
 
 	var request string
-	u.steer = func(to *url.URL) error {
+	u.onRedirect = func(to *url.URL) error {
 		if to.Query().Has("SAMLRequest") && to.Path == "/.iapmesh/saml/sign_out" {
 			request = to.String()
 		}
@@ -364,16 +364,16 @@ func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {
 			page.Request.URL, page.StatusCode, body(t, page))
 	}
 
-	who := mesh.ended.who
-	if len(who) != 1 || mesh.ended.by[0] != "corp" || who[0].Subject != "corp/"+ana || who[0].Session == "" ||
+	who := mesh.leader.endedSessions
+	if len(who) != 1 || mesh.leader.endedByProviders[0] != "corp" || who[0].Subject != "corp/"+ana || who[0].Session == "" ||
 		who[0].Session != kept.ProviderSession {
 		t.Fatalf("ended sessions = %+v, want only ana's session %q, ended by corp", who, kept.ProviderSession)
 	}
 
-	u.goOn()
+	u.followRedirects()
 	u.stopAt("/slo")
 	u.get(request)
-	if len(mesh.ended.who) != 1 {
+	if len(mesh.leader.endedSessions) != 1 {
 		t.Error("a replayed logout request ended sessions again, want it ignored")
 	}
 
@@ -383,8 +383,8 @@ func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {
 		"of nobody":     mesh.url("eu", "auth", "/.iapmesh/saml/sign_out?SAMLRequest=AAAA"),
 		"by a stranger": strings.Replace(request, "Signature=", "Signature=AAAA", 1),
 	} {
-		mesh.refused(u.get(address), http.StatusBadRequest, "may still be signed in")
-		if len(mesh.ended.who) != 1 {
+		mesh.expectPage(u.get(address), http.StatusBadRequest, "may still be signed in")
+		if len(mesh.leader.endedSessions) != 1 {
 			t.Errorf("an invalid logout request (%s) ended a session, want it ignored", name)
 		}
 	}
@@ -392,10 +392,10 @@ func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {
 	other := *mesh.config.Providers["corp"]
 	other.Name = "another"
 	mesh.config.Providers[other.Name] = &other
-	mesh.refused(u.get(request), http.StatusBadRequest, "may still be signed in") // with two identical providers, the sender is ambiguous
+	mesh.expectPage(u.get(request), http.StatusBadRequest, "may still be signed in") // with two identical providers, the sender is ambiguous
 }
 
-func TestApplySaysIfUsersCouldNotSignInWithSAML(t *testing.T) {
+func TestCheckReportsSAMLMisconfiguration(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")

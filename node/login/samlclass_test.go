@@ -29,7 +29,7 @@ func (p *samlProvider) setStepUp(s idp.StepUp) {
 	}
 }
 
-func TestStepUpAtASAMLProvider(t *testing.T) {
+func TestSAMLStepUpRequiresRequestedAuthnContext(t *testing.T) {
 	t.Parallel()
 	for name, policy := range map[string]idp.StepUp{
 		"it delivers": idp.Deliver, "it ignores": idp.Ignore, "it refuses": idp.Refuse,
@@ -43,9 +43,9 @@ func TestStepUpAtASAMLProvider(t *testing.T) {
 			link := mesh.url("eu", "billing.shop", "/.iapmesh/sign_in?rd=/&step_up=acr=https://refeds.org/profile/mfa")
 			page := u.form(p.answer(u, link), nil)
 			if policy == idp.Deliver {
-				mesh.greeted(page)
+				mesh.expectSignedIn(page)
 			} else {
-				mesh.refused(page, http.StatusForbidden, "This sign-in does not meet the requirements")
+				mesh.expectPage(page, http.StatusForbidden, "This sign-in does not meet the requirements")
 			}
 		})
 	}

@@ -20,7 +20,7 @@ import (
 // signInWithPOSTLogout makes the provider send its logout messages by POST, as Okta does
 // (https://github.com/SAML-Toolkits/wordpress-saml/issues/121), and returns a signed-in user. If only is
 // set, the provider also accepts only POST.
-func (p *samlProvider) signsOutByForms(only bool) *user {
+func (p *samlProvider) signInWithPOSTLogout(only bool) *user {
 	p.mesh.t.Helper()
 	p.register("bindings:HTTP-Redirect", "bindings:none")
 	p.onlyForms.Store(only)
@@ -29,24 +29,24 @@ func (p *samlProvider) signsOutByForms(only bool) *user {
 	if only {
 		page = u.form(page, nil)
 	}
-	p.mesh.greeted(u.form(page, nil))
+	p.mesh.expectSignedIn(u.form(page, nil))
 	return u
 }
 
-func TestTheSAMLProviderAnswersASignOutByAForm(t *testing.T) {
+func TestSAMLLogoutResponseIsAcceptedByPOST(t *testing.T) {
 	t.Parallel()
 	for _, only := range []bool{false, true} {
 		mesh := newTestMesh(t)
 		p := mesh.samlProvider("")
-		u := p.signsOutByForms(only)
+		u := p.signInWithPOSTLogout(only)
 
 		page := u.signOut("billing.shop")
 		if only {
 			page = u.form(page, nil)
 		} else {
-			page = u.get(next(page))
+			page = u.get(refreshTarget(page))
 		}
-		mesh.refused(u.form(page, nil), http.StatusOK, "You are signed out of corp, too")
+		mesh.expectPage(u.form(page, nil), http.StatusOK, "You are signed out of corp, too")
 		if sessions, err := p.Store.List("/sessions/"); err != nil || len(sessions) != 0 {
 			t.Errorf("POST binding only = %t: sessions at the provider after sign-out = %v (error %v), want none",
 				only, sessions, err)
@@ -54,14 +54,14 @@ func TestTheSAMLProviderAnswersASignOutByAForm(t *testing.T) {
 	}
 }
 
-func TestTheSAMLProviderAsksForASignOutByAForm(t *testing.T) {
+func TestSAMLLogoutRequestIsAcceptedByPOST(t *testing.T) {
 	t.Parallel()
 	for _, only := range []bool{false, true} {
 		mesh := newTestMesh(t)
 		p := mesh.samlProvider("")
 		p.leaderListens()
-		u := p.signsOutByForms(only)
-		kept := <-mesh.ended.kept
+		u := p.signInWithPOSTLogout(only)
+		kept := <-mesh.leader.kept
 
 		asks := u.get(p.server.URL + "/logout")
 		forms, err := dev.Forms(asks)
@@ -76,7 +76,7 @@ func TestTheSAMLProviderAsksForASignOutByAForm(t *testing.T) {
 		for _, text := range []string{strings.Replace(string(request), ana, mallory, 1),
 			strings.ReplaceAll(string(request), "ds:Signature", "ds:Other"), strings.Repeat("x", 200<<10)} {
 			changed := map[string]string{"SAMLRequest": base64.StdEncoding.EncodeToString([]byte(text))}
-			mesh.refused(u.form(asks, changed), http.StatusBadRequest, "may still be signed in")
+			mesh.expectPage(u.form(asks, changed), http.StatusBadRequest, "may still be signed in")
 		}
 
 		page := u.form(asks, nil)
@@ -87,14 +87,14 @@ func TestTheSAMLProviderAsksForASignOutByAForm(t *testing.T) {
 			t.Errorf("POST binding only = %t: the logout ended at %s with status %d, want 200 at the provider; page: %s",
 				only, page.Request.URL, page.StatusCode, body(t, page))
 		}
-		if who := mesh.ended.who; len(who) != 1 || who[0].Subject != "corp/"+ana || who[0].Session != kept.ProviderSession {
+		if who := mesh.leader.endedSessions; len(who) != 1 || who[0].Subject != "corp/"+ana || who[0].Session != kept.ProviderSession {
 			t.Errorf("POST binding only = %t: ended sessions = %+v, want only ana's session %q",
 				only, who, kept.ProviderSession)
 		}
 	}
 }
 
-func TestASAMLValueIsSeveralGroupsOnlyWithASeparator(t *testing.T) {
+func TestSAMLGroupValueIsSplitOnlyWithSeparator(t *testing.T) {
 	t.Parallel()
 	for settings, want := range map[string]bool{"": false, "\n  groups_separator: ';'": true} {
 		mesh := newTestMesh(t)
@@ -110,13 +110,13 @@ func TestASAMLValueIsSeveralGroupsOnlyWithASeparator(t *testing.T) {
 		}
 
 		u := mesh.user()
-		if got := mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil)); got.Allowed != want {
+		if got := mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil)); got.Allowed != want {
 			t.Errorf("with settings %q: identity = %+v, want allowed = %v", settings, got, want)
 		}
 	}
 }
 
-func TestTheSettingsNameTheFormatOfTheNameID(t *testing.T) {
+func TestAuthnRequestUsesConfiguredNameIDFormat(t *testing.T) {
 	t.Parallel()
 	const formats = `Format="urn:oasis:names:tc:SAML:`
 	for _, tc := range []struct {
@@ -143,7 +143,7 @@ func TestTheSettingsNameTheFormatOfTheNameID(t *testing.T) {
 	}
 }
 
-func TestApplyWarnsOfEachSAMLSettingThatWillNotWork(t *testing.T) {
+func TestCheckWarnsAboutUnworkableSAMLSettings(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")

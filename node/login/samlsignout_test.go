@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-func (e *ended) BelongElsewhere(context.Context, string, []string, string) (bool, error) {
+func (e *fakeLeader) BelongElsewhere(context.Context, string, []string, string) (bool, error) {
 	return e.elsewhere, nil
 }
 
@@ -25,7 +25,7 @@ func (a namedAssertion) MakeAssertion(r *saml.IdpAuthnRequest, session *saml.Ses
 	return saml.DefaultAssertionMaker{}.MakeAssertion(r, &named)
 }
 
-func TestSAMLLogoutForAnUnknownAssertion(t *testing.T) {
+func TestSAMLLogoutForUnknownAssertionEndsOnlyMatchingBrowser(t *testing.T) {
 	t.Parallel()
 	const transient = string(saml.TransientNameIDFormat)
 	for name, tc := range map[string]struct {
@@ -46,13 +46,13 @@ func TestSAMLLogoutForAnUnknownAssertion(t *testing.T) {
 			if tc.post {
 				p.register("bindings:HTTP-Redirect", "bindings:none")
 			}
-			mesh.ended.elsewhere = tc.elsewhere
+			mesh.leader.elsewhere = tc.elsewhere
 			p.leaderListens()
 
 			u, hr := mesh.user(), mesh.url("eu", "billing.shop", "/")
 			p.IDP.AssertionMaker = namedAssertion{"first", tc.nameID, cmp.Or(tc.format, string(saml.PersistentNameIDFormat))}
-			mesh.greeted(u.form(p.answer(u, hr), nil))
-			kept := <-mesh.ended.kept
+			mesh.expectSignedIn(u.form(p.answer(u, hr), nil))
+			kept := <-mesh.leader.kept
 
 			// Start a newer session at the provider, whose assertion never reaches the mesh.
 			p.IDP.AssertionMaker = saml.DefaultAssertionMaker{}
@@ -61,13 +61,13 @@ func TestSAMLLogoutForAnUnknownAssertion(t *testing.T) {
 			other.stopAt("/.iapmesh/saml/sign_out")
 			if request := other.get(p.server.URL + "/logout"); tc.post {
 				// The cookie is SameSite=Lax, so a browser omits it from a cross-site POST.
-				u.keep(mesh.url("eu", "auth", "/"), session.CookiePrefix+"account", "")
+				u.setCookie(mesh.url("eu", "auth", "/"), session.CookiePrefix+"account", "")
 				u.form(request, nil)
 			} else {
 				u.get(request.Header.Get("Location"))
 			}
 
-			who := mesh.ended.who
+			who := mesh.leader.endedSessions
 			if len(who) == 0 || slices.Contains(who, signins.Who{Session: kept.ProviderSession}) != tc.ends {
 				t.Errorf("ended sessions = %+v, want at least one, and the browser's session %s among them = %v",
 					who, kept.ProviderSession, tc.ends)

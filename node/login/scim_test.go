@@ -18,12 +18,12 @@ import (
 
 // fakeSignIns is a fake store of signed-in users. It maps each subject to the user's names at the identity
 // provider.
-type signedIn struct {
+type fakeSignIns struct {
 	users map[string][]string
 	fails error
 }
 
-func (s *signedIn) Users(_ context.Context, provider string, names ...string) (found []string, err error) {
+func (s *fakeSignIns) Users(_ context.Context, provider string, names ...string) (found []string, err error) {
 	for subject, known := range s.users {
 		if strings.HasPrefix(subject, provider+"/") && slices.ContainsFunc(names, func(name string) bool {
 			return slices.Contains(known, name)
@@ -34,7 +34,7 @@ func (s *signedIn) Users(_ context.Context, provider string, names ...string) (f
 	return found, nil
 }
 
-func (s *signedIn) EndSessions(_ context.Context, _ string, who signins.Who, _ string) error {
+func (s *fakeSignIns) EndSessions(_ context.Context, _ string, who signins.Who, _ string) error {
 	if s.fails == nil {
 		delete(s.users, who.Subject)
 	}
@@ -43,10 +43,10 @@ func (s *signedIn) EndSessions(_ context.Context, _ string, who signins.Who, _ s
 
 // scimServer sets up the leader's SCIM endpoints. It returns the fake user store and a function that sends
 // a request and decodes the response.
-func scimServer(t testing.TB) (*signedIn, func(method, path, token, body string) (int, map[string]any)) {
+func scimServer(t testing.TB) (*fakeSignIns, func(method, path, token, body string) (int, map[string]any)) {
 	mesh := newTestMesh(t)
 	mesh.apply(strings.Replace(mesh.yaml(), "name: dev\n", "name: dev\nscim_token: {secret: other-client}\n", 1))
-	users, mux := &signedIn{}, http.NewServeMux()
+	users, mux := &fakeSignIns{}, http.NewServeMux()
 	login.NewReports(login.ReportsConfig{Views: mesh.views, SignIns: users, Logger: slog.New(slog.DiscardHandler),
 		Refresher: login.NewRefresher(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now),
 		Now:       mesh.now}).Handle(mux)
@@ -70,7 +70,7 @@ const scimToken = "Bearer " + clientSecret
 // The requests are taken from the documentation of Okta (developer.okta.com/docs/reference/scim/scim-20)
 // and Entra ID (learn.microsoft.com/entra/identity/app-provisioning/use-scim-to-provision-users-and-groups,
 // and application-provisioning-config-problem-scim-compatibility).
-func TestWhatProvidersSendBySCIMEndsSessions(t *testing.T) {
+func TestSCIMDeactivationEndsSessions(t *testing.T) {
 	t.Parallel()
 	const okta = `{"schemas": ["urn:ietf:params:scim:schemas:core:2.0:User"], "userName": "test.user@okta.local",
 		"name": {"givenName": "Test", "familyName": "User"}, "emails": [{"primary": true, "value": "test.user@okta.local",
@@ -152,7 +152,7 @@ func TestWhatProvidersSendBySCIMEndsSessions(t *testing.T) {
 	}
 }
 
-func TestASCIMSearchFindsWhoIsSignedIn(t *testing.T) {
+func TestSCIMSearchFindsSignedInUsers(t *testing.T) {
 	t.Parallel()
 	users, send := scimServer(t)
 	users.users = map[string][]string{"dev/1": {"1", `a"na@example.com`}}
@@ -188,7 +188,7 @@ func TestASCIMSearchFindsWhoIsSignedIn(t *testing.T) {
 	}
 }
 
-func TestSCIMRefuses(t *testing.T) {
+func TestSCIMRejectsInvalidRequests(t *testing.T) {
 	t.Parallel()
 	users, send := scimServer(t)
 	_, ana := send("POST", "/dev/scim/v2/Users", scimToken, `{"userName": "ana"}`)

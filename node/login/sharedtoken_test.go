@@ -15,9 +15,9 @@ import (
 )
 
 // newDexMesh returns a mesh whose provider uses the dex preset and requests the offline_access scope.
-func newDexMesh(t *testing.T) (*testMesh, *evil) {
+func newDexMesh(t *testing.T) (*testMesh, *scriptedProvider) {
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	e.refreshToken = "replacement"
 	mesh.apply(strings.NewReplacer(mesh.idps["dev"].server.URL, e.server.URL,
 		"name: dev\n", "name: dev\npreset: dex\n", "profile, groups]", "profile, groups, offline_access]",
@@ -25,22 +25,22 @@ func newDexMesh(t *testing.T) (*testMesh, *evil) {
 	return mesh, e
 }
 
-func TestFailedDexSignInDeliversOnlyItsToken(t *testing.T) {
+func TestFailedDexSignInStillDeliversRefreshToken(t *testing.T) {
 	t.Parallel()
-	for name, fail := range map[string]func(*testMesh, *evil){
-		"failed step-up": func(mesh *testMesh, _ *evil) {
-			mesh.refused(mesh.user().get(mesh.stepUpURL("mfa")), http.StatusForbidden, "did not confirm")
+	for name, fail := range map[string]func(*testMesh, *scriptedProvider){
+		"failed step-up": func(mesh *testMesh, _ *scriptedProvider) {
+			mesh.expectPage(mesh.user().get(mesh.stepUpURL("mfa")), http.StatusForbidden, "did not confirm")
 		},
-		"closed tab": func(mesh *testMesh, e *evil) {
+		"closed tab": func(mesh *testMesh, e *scriptedProvider) {
 			ctx, closeTab := context.WithCancel(mesh.t.Context())
 			defer closeTab()
 			e.claims = func(map[string]any) { closeTab() }
 			r, _ := http.NewRequestWithContext(ctx, http.MethodGet, mesh.stepUpURL("mfa"), nil)
 			mesh.user().Client.Do(r)
 		},
-		"blocked user": func(mesh *testMesh, _ *evil) {
+		"blocked user": func(mesh *testMesh, _ *scriptedProvider) {
 			mesh.revoke(keyring.RevokeSubject, "dev/1", true)
-			mesh.refused(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "blocked")
+			mesh.expectPage(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "blocked")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -50,7 +50,7 @@ func TestFailedDexSignInDeliversOnlyItsToken(t *testing.T) {
 			fail(mesh, e)
 
 			select {
-			case in := <-mesh.ended.kept:
+			case in := <-mesh.leader.kept:
 				if in.RefreshToken != e.refreshToken || in.Identity.Subject != "dev/1" || in.RenewalKey != "" {
 					t.Errorf("sign-in delivered to the leader = %v, want dev/1 with the new refresh token and no renewal key", in)
 				}
@@ -61,7 +61,7 @@ func TestFailedDexSignInDeliversOnlyItsToken(t *testing.T) {
 	}
 }
 
-func TestConsoleDoesNotReplaceDexToken(t *testing.T) {
+func TestConsoleSignInDoesNotReplaceDexRefreshToken(t *testing.T) {
 	t.Parallel()
 	mesh, _ := newDexMesh(t)
 	d := login.NewDirect(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now)
@@ -77,11 +77,11 @@ func TestConsoleDoesNotReplaceDexToken(t *testing.T) {
 	}
 
 	u, scopes := mesh.user(), ""
-	u.steer = func(to *url.URL) error {
+	u.onRedirect = func(to *url.URL) error {
 		scopes += to.Query().Get("scope")
 		return nil
 	}
-	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 	if !strings.Contains(scopes, "offline_access") {
 		t.Errorf("an application's sign-in requests the scopes %q, want offline_access among them", scopes)
 	}

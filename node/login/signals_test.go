@@ -24,7 +24,7 @@ import (
 // and the provider's Shared Signals transmitter. The transmitter's metadata is modeled on authentik's
 // (enterprise/providers/ssf/views/configuration.py).
 type reportTest struct {
-	*evil
+	*scriptedProvider
 	reports *login.Reports
 	at      string // the transmitter's URL
 	mux     *http.ServeMux
@@ -37,7 +37,7 @@ const ssfPath = "/.well-known/ssf-configuration/app"
 
 func newReportTest(t *testing.T) *reportTest {
 	mesh := newTestMesh(t)
-	r := &reportTest{evil: mesh.evil(), mux: http.NewServeMux(), ended: make(chan signins.Who, 10)}
+	r := &reportTest{scriptedProvider: mesh.startScriptedProvider(), mux: http.NewServeMux(), ended: make(chan signins.Who, 10)}
 	r.at = mesh.serve(r.mux).URL
 	r.methods.Store(`["https://schemas.openid.net/secevent/risc/delivery-method/push"]`)
 	r.mux.HandleFunc(ssfPath, func(w http.ResponseWriter, _ *http.Request) {
@@ -51,7 +51,7 @@ func newReportTest(t *testing.T) *reportTest {
 	r.reports = login.NewReports(login.ReportsConfig{Views: mesh.views, SignIns: r, Refresher: refresher,
 		Logger: logger, Now: mesh.now, Leading: func() bool { return true }})
 	r.reports.Handle(leader)
-	mesh.ended.reports = leader
+	mesh.leader.reports = leader
 	return r
 }
 
@@ -113,7 +113,7 @@ func (r *reportTest) run(task func(context.Context) error) {
 	})
 }
 
-func (r *reportTest) ends(want signins.Who) {
+func (r *reportTest) expectEnded(want signins.Who) {
 	r.mesh.t.Helper()
 	if got := <-r.ended; got != want {
 		r.mesh.t.Errorf("ended sessions of %+v, want %+v", got, want)
@@ -121,7 +121,7 @@ func (r *reportTest) ends(want signins.Who) {
 }
 
 // The logout token is modeled on the Keycloak token in https://github.com/CZ-NIC/pyoidc/issues/887.
-func TestLogoutTokensOfKeycloak(t *testing.T) {
+func TestKeycloakLogoutTokenEndsSession(t *testing.T) {
 	t.Parallel()
 	r := newReportTest(t)
 	r.run(r.mesh.regions["eu"].login.Run)
@@ -134,11 +134,11 @@ func TestLogoutTokensOfKeycloak(t *testing.T) {
 		if got := r.post("backchannel_logout", "application/x-www-form-urlencoded", form); got != want {
 			t.Fatalf("logout of session %s: status = %d, want %v", sid, got, want)
 		}
-		r.ends(signins.Who{Subject: "dev/1", Session: sid})
+		r.expectEnded(signins.Who{Subject: "dev/1", Session: sid})
 	}
 }
 
-func TestSharedSignalsOfAuthentik(t *testing.T) {
+func TestAuthentikSharedSignalEndsSessions(t *testing.T) {
 	t.Parallel()
 	r := newReportTest(t)
 	for _, issuer := range []string{ssfPath, "/app", "/app/"} {
@@ -151,12 +151,12 @@ func TestSharedSignalsOfAuthentik(t *testing.T) {
 			if got := r.post("events", "application/secevent+jwt", r.event(subject)); got != http.StatusAccepted {
 				t.Fatalf("event with the issuer configured as %s: status = %d, want 202", issuer, got)
 			}
-			r.ends(want)
+			r.expectEnded(want)
 		}
 	}
 }
 
-func TestPollingWithShortLivedTokens(t *testing.T) {
+func TestSharedSignalsPollingRefreshesExpiredAccessToken(t *testing.T) {
 	t.Parallel()
 	r := newReportTest(t)
 	var issued atomic.Int64
@@ -185,11 +185,11 @@ func TestPollingWithShortLivedTokens(t *testing.T) {
 		"client_secret: {secret: dev-client}, scope: ssf.read")
 	r.run(r.reports.Run)
 	for _, token := range []string{"token1", "token2", "token2"} {
-		r.ends(signins.Who{Email: "Bearer " + token})
+		r.expectEnded(signins.Who{Email: "Bearer " + token})
 	}
 }
 
-func TestApplyWarnsOfSharedSignalsThatCannotArrive(t *testing.T) {
+func TestCheckWarnsAboutUndeliverableSharedSignals(t *testing.T) {
 	t.Parallel()
 	r := newReportTest(t)
 	r.mux.HandleFunc("POST /poll", func(w http.ResponseWriter, req *http.Request) {

@@ -28,35 +28,35 @@ func (u *user) signOut(host string) *http.Response {
 	return page
 }
 
-func (u *user) has(host string) bool {
+func (u *user) hasSessionCookie(host string) bool {
 	_, has := u.Cookie(u.mesh.url("eu", host, "/"), session.CookieName)
 	return has
 }
 
-func TestSigningOutEndsTheSessionEverywhere(t *testing.T) {
+func TestSignOutEndsSessionInEveryRegion(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	g := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	mesh.greeted(u.get(mesh.url("us", "wiki", "/")))
+	g := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.get(mesh.url("us", "wiki", "/")))
 	u.stopAt("/.iapmesh/sign_in")
 
 	confirm := u.get(mesh.url("eu", "billing", signOutPath))
-	if mesh.refused(confirm, http.StatusOK, ana); !strings.Contains(confirm.Header.Get("Content-Security-Policy"),
+	if mesh.expectPage(confirm, http.StatusOK, ana); !strings.Contains(confirm.Header.Get("Content-Security-Policy"),
 		"form-action 'self' https://auth.localhost:"+mesh.port("eu")+";") {
 		t.Errorf("Content-Security-Policy = %q, want form-action to allow the sign-in host",
 			confirm.Header.Get("Content-Security-Policy"))
 	}
-	if !u.has("billing") {
+	if !u.hasSessionCookie("billing") {
 		t.Error("opening the sign-out page removed the session cookie, want it kept until the user confirms")
 	}
 
 	page := u.signOut("billing")
-	mesh.refused(page, http.StatusOK, "ended in every region")
+	mesh.expectPage(page, http.StatusOK, "ended in every region")
 	if page.Request.URL.Host != "auth.localhost:"+mesh.port("eu") {
 		t.Errorf("the sign-out ended at %s, want the sign-in host", page.Request.URL)
 	}
-	if u.has("billing") || u.has("auth") {
+	if u.hasSessionCookie("billing") || u.hasSessionCookie("auth") {
 		t.Error("session cookies remain after sign-out, want none")
 	}
 
@@ -71,32 +71,32 @@ func TestSigningOutEndsTheSessionEverywhere(t *testing.T) {
 		last.Detail["ended"] != "every region" {
 		t.Errorf("last audit record = %+v, want a sign-out of the session in every region", last)
 	}
-	mesh.refused(u.signOut("billing"), http.StatusOK, "There is no session on this host")
+	mesh.expectPage(u.signOut("billing"), http.StatusOK, "There is no session on this host")
 }
 
-func TestSignOutAtHostWithoutCookie(t *testing.T) {
+func TestSignOutAtHostWithoutCookieEndsSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u, billing := mesh.user(), mesh.url("eu", "billing", "/")
-	mesh.greeted(u.signIn(billing, ana))
+	mesh.expectSignedIn(u.signIn(billing, ana))
 
 	u.get(mesh.url("eu", "wiki", signOutPath)) // merely opening the page must not end the session
-	mesh.greeted(u.get(billing))
+	mesh.expectSignedIn(u.get(billing))
 
-	mesh.refused(u.signOut("wiki"), http.StatusOK, "ended in every region")
+	mesh.expectPage(u.signOut("wiki"), http.StatusOK, "ended in every region")
 	u.wantSignedOutAt("billing")
 }
 
-func TestSignOutThatEndsNothingSaysSo(t *testing.T) {
+func TestSignOutPageReportsThatNoSessionEnded(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 
 	for range 2 { // with and without a token at the sign-in host
-		u.keep(mesh.url("eu", "wiki", "/"), session.CookieName, "damaged")
-		mesh.refused(u.signOut("wiki"), http.StatusOK, "You have not been signed out yet")
-		u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "")
+		u.setCookie(mesh.url("eu", "wiki", "/"), session.CookieName, "damaged")
+		mesh.expectPage(u.signOut("wiki"), http.StatusOK, "You have not been signed out yet")
+		u.setCookie(mesh.url("eu", "auth", "/"), session.CookieName, "")
 	}
 }
 
@@ -107,16 +107,16 @@ func TestSigningOutEndsEarlierSessionsOfTheBrowser(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			u := mesh.user()
-			first := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-			mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+			first := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+			mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
 			for _, host := range []string{"auth", "billing"} { // wiki keeps the first session
-				u.keep(mesh.url("eu", host, "/"), session.CookieName, "")
+				u.setCookie(mesh.url("eu", host, "/"), session.CookieName, "")
 			}
-			if again := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana)); again.Session == first.Session {
+			if again := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana)); again.Session == first.Session {
 				t.Fatal("the second sign-in reused the first session, want a new one")
 			}
 
-			mesh.refused(u.signOut(at), http.StatusOK, "ended in every region")
+			mesh.expectPage(u.signOut(at), http.StatusOK, "ended in every region")
 
 			u.stopAt("/.iapmesh/sign_in")
 			for _, host := range []string{"billing", "wiki"} {
@@ -135,25 +135,25 @@ func TestSigningOutEndsEarlierSessionsOfTheBrowser(t *testing.T) {
 	}
 }
 
-func TestSigningOutWithoutALeaderSaysWhatItCouldNotDo(t *testing.T) {
+func TestSignOutWithoutLeaderClearsCookiesAndWarnsUser(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	mesh.ended.noLeader.Store(true)
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.leader.noLeader.Store(true)
 	mesh.auditLog.full.Store(true) // a full audit log must not prevent a sign-out
 
-	mesh.refused(u.signOut("billing"), http.StatusOK, "could not be notified yet")
-	if u.has("billing") || u.has("auth") {
+	mesh.expectPage(u.signOut("billing"), http.StatusOK, "could not be notified yet")
+	if u.hasSessionCookie("billing") || u.hasSessionCookie("auth") {
 		t.Error("session cookies remain after sign-out, want none")
 	}
 }
 
-func TestNobodyIsSignedOutFromOutside(t *testing.T) {
+func TestCrossOriginRequestsCannotSignUserOut(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	own := strings.TrimSuffix(mesh.url("eu", "billing", ""), "/")
 
 	for name, header := range map[string]map[string]string{
@@ -183,21 +183,21 @@ func TestNobodyIsSignedOutFromOutside(t *testing.T) {
 		}
 	}
 
-	mesh.refused(u.get(mesh.url("eu", "auth", "/.iapmesh/sign_out/complete")), http.StatusOK,
+	mesh.expectPage(u.get(mesh.url("eu", "auth", "/.iapmesh/sign_out/complete")), http.StatusOK,
 		"You are still signed in here")
-	mesh.refused(u.get(mesh.url("eu", "auth", "/.iapmesh/sign_out/complete?note=AAAA")), http.StatusOK,
+	mesh.expectPage(u.get(mesh.url("eu", "auth", "/.iapmesh/sign_out/complete?note=AAAA")), http.StatusOK,
 		"You are still signed in here")
 
 	// The completion link from an attacker's own sign-out must not sign out another user.
 	attacker := mesh.user()
-	mesh.greeted(attacker.signIn(mesh.url("eu", "billing", "/"), mallory))
+	mesh.expectSignedIn(attacker.signIn(mesh.url("eu", "billing", "/"), mallory))
 	attacker.stopAt("/.iapmesh/sign_out/complete")
 	at, err := attacker.signOut("billing").Location()
 	if err != nil {
 		t.Fatal(err)
 	}
-	mesh.refused(u.get(at.String()), http.StatusOK, "You are still signed in here")
-	if !u.has("billing") || !u.has("auth") {
+	mesh.expectPage(u.get(at.String()), http.StatusOK, "You are still signed in here")
+	if !u.hasSessionCookie("billing") || !u.hasSessionCookie("auth") {
 		t.Error("the attacker's completion link removed the user's session cookie, want it kept")
 	}
 }

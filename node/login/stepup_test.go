@@ -10,11 +10,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-func (mesh *testMesh) stepUpURL(way string) string {
-	return mesh.url("eu", "billing", "/.iapmesh/sign_in?"+url.Values{"rd": {"/x?y"}, "step_up": {way}}.Encode())
+func (mesh *testMesh) stepUpURL(requirement string) string {
+	return mesh.url("eu", "billing", "/.iapmesh/sign_in?"+url.Values{"rd": {"/x?y"}, "step_up": {requirement}}.Encode())
 }
 
-func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
+func TestStepUpPromptsOnceAndTrustsOnlySignedClaims(t *testing.T) {
 	t.Parallel()
 	const notFresh, noFactor, noClass = "just signed in", "completed MFA", "such as a passkey"
 	type signed struct {
@@ -24,10 +24,10 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 	}
 	mfa := []string{"pwd", "mfa"}
 	for name, tc := range map[string]struct {
-		way, prompt string
-		answer      signed
-		refusal     string // the error code that the authorization endpoint returns
-		want        string // text on the error page; if empty, the step-up succeeds
+		requirement, prompt string
+		answer              signed
+		refusal             string // the error code that the authorization endpoint returns
+		want                string // text on the error page; if empty, the step-up succeeds
 	}{
 		"a fresh factor":        {"mfa", "login", signed{ago: time.Second, amr: mfa}, "", ""},
 		"an old factor":         {"mfa", "login", signed{ago: time.Hour, amr: mfa}, "", notFresh},
@@ -46,7 +46,7 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e, u := mesh.evil(), mesh.user()
+			e, u := mesh.startScriptedProvider(), mesh.user()
 
 			// The earlier sign-in used MFA and the required ACR, which must not count toward the step-up.
 			answer := signed{2 * time.Hour, mfa, "phr"}
@@ -57,42 +57,42 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 				}
 			}
 
-			before := mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+			before := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 			<-e.prompts
 			answer, e.refuse = tc.answer, func(string) string { return tc.refusal }
 
-			got := u.get(mesh.stepUpURL(tc.way))
+			got := u.get(mesh.stepUpURL(tc.requirement))
 			if asked := len(e.prompts); asked != 1 || <-e.prompts != tc.prompt {
 				t.Errorf("the provider got %d authorization requests, want exactly 1, with prompt %q", asked, tc.prompt)
 			}
 			if tc.want == "" {
-				if after := mesh.greeted(got); after.Session == before.Session || after.URI != "/x?y" {
+				if after := mesh.expectSignedIn(got); after.Session == before.Session || after.URI != "/x?y" {
 					t.Errorf("identity after the step-up = %+v, want a new session at /x?y", after)
 				}
 				return
 			}
 
-			mesh.refused(got, http.StatusForbidden, tc.want)
+			mesh.expectPage(got, http.StatusForbidden, tc.want)
 			if code := got.Header.Get(page.ResponseHeader); code != "step_up_failed" {
 				t.Errorf("response code header = %q, want step_up_failed", code)
 			}
 			if why := mesh.failures.all(); len(why) != 1 || !strings.HasPrefix(why[0].Reason, "step-up: asked for") {
 				t.Errorf("audit records of failures = %+v, want one whose reason begins with \"step-up: asked for\"", why)
 			}
-			if after := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); after.Session != before.Session {
+			if after := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/"))); after.Session != before.Session {
 				t.Error("the failed step-up replaced the earlier session, want it kept")
 			}
 		})
 	}
 }
 
-func TestLongStepUpLeadsBackToALongAddress(t *testing.T) {
+func TestLongStepUpRequirementPreservesLongReturnURL(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	address := "/x?" + strings.Repeat("y", 1590)
-	way := strings.Repeat("acr="+strings.Repeat("c", 200)+",", 7) + "mfa"
-	at := mesh.url("eu", "billing", "/.iapmesh/sign_in?"+url.Values{"rd": {address}, "step_up": {way}}.Encode())
-	if got := mesh.greeted(mesh.user().signIn(at, ana)); got.URI != address {
+	requirement := strings.Repeat("acr="+strings.Repeat("c", 200)+",", 7) + "mfa"
+	at := mesh.url("eu", "billing", "/.iapmesh/sign_in?"+url.Values{"rd": {address}, "step_up": {requirement}}.Encode())
+	if got := mesh.expectSignedIn(mesh.user().signIn(at, ana)); got.URI != address {
 		t.Errorf("the step-up ended at %s, want the original long URI", got.URI)
 	}
 }
@@ -101,14 +101,14 @@ func TestStepUpAsksTheProviderOfTheSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	form := u.get(mesh.url("eu", "wiki", "/.iapmesh/sign_in?step_up=mfa")) // wiki accepts two providers
 	if at := "https://" + form.Request.URL.Host; at != mesh.idps["dev"].server.URL {
 		t.Errorf("the step-up led to %s, want the session's provider dev; page: %s", at, body(t, form))
 	}
 }
 
-func TestPageForAnIngressOffersOnlyWhatIsValid(t *testing.T) {
+func TestForwardAuthStepUpPageValidatesParameters(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
@@ -123,15 +123,15 @@ func TestPageForAnIngressOffersOnlyWhatIsValid(t *testing.T) {
 
 	for _, query := range []string{"rd=/x", "rd=/x&step_up=other", "rd=//evil.example/&step_up=mfa",
 		"rd=https://evil.example/&step_up=mfa", "rd=/public&step_up=mfa"} {
-		mesh.refused(u.get(at+query), http.StatusBadRequest, "This link is not valid")
+		mesh.expectPage(u.get(at+query), http.StatusBadRequest, "This link is not valid")
 	}
-	mesh.refused(u.get(mesh.stepUpURL("all")), http.StatusBadRequest, "This link is not valid")
+	mesh.expectPage(u.get(mesh.stepUpURL("all")), http.StatusBadRequest, "This link is not valid")
 	if len(u.hops) > 0 {
 		t.Errorf("redirects = %v, want none", u.hops)
 	}
 }
 
-func TestPortalListsWhatAStepUpOpens(t *testing.T) {
+func TestPortalListsRoutesAccessibleAfterStepUp(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.apply(strings.NewReplacer("[dev/engineering]", "[dev/engineering], mfa: 1h", "[dev/finance]",

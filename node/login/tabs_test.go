@@ -9,7 +9,7 @@ import (
 )
 
 // A browser restores yesterday's tabs, and all of them start a sign-in at once.
-func TestEveryTabArrives(t *testing.T) {
+func TestRestoredTabsEachReturnToTheirOwnURL(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
@@ -28,7 +28,7 @@ func TestEveryTabArrives(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		got := mesh.greeted(page)
+		got := mesh.expectSignedIn(page)
 		if want := fmt.Sprintf("/tab%d?x=%d", i, i); got.URI != want {
 			t.Errorf("tab %d ended at %s, want %s", i, got.URI, want)
 		}
@@ -36,30 +36,30 @@ func TestEveryTabArrives(t *testing.T) {
 }
 
 // The provider signs the user in without showing a page, so only the mesh can stop a redirect loop.
-func TestABrowserWithoutCookiesIsNotSentInCircles(t *testing.T) {
+func TestBrowserWithoutCookiesGetsErrorInsteadOfRedirectLoop(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	mesh.evil()
+	mesh.startScriptedProvider()
 	u := mesh.user()
 	u.Client.Jar = nil
 
 	at := mesh.url("eu", "billing", "/x")
 	page := u.get(at)
-	mesh.refused(page, http.StatusBadRequest, "cannot be completed")
+	mesh.expectPage(page, http.StatusBadRequest, "cannot be completed")
 	if got := links(t, page); len(got) != 1 || got[0] != at {
 		t.Errorf("links on the error page = %q, want only the original URL", got)
 	}
 }
 
 // Some providers advertise the offline_access scope but reject it for this client.
-func TestAClientWithoutRefreshTokensCanSignInUsers(t *testing.T) {
+func TestSignInRetriesWithoutRejectedOfflineAccessScope(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	e.noOffline = true
 	e.discovery = func(d map[string]any) { d["scopes_supported"] = []string{"openid", "groups", "offline_access"} }
 
-	mesh.greeted(mesh.user().get(mesh.url("eu", "billing", "/")))
+	mesh.expectSignedIn(mesh.user().get(mesh.url("eu", "billing", "/")))
 	if n := len(e.prompts); n != 2 {
 		t.Errorf("the provider got %d authorization requests, want 2", n)
 	}

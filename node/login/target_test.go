@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-func TestASignInLinkLeadsToNoStranger(t *testing.T) {
+func TestSignInLinkRejectsOpenRedirects(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
@@ -57,7 +57,7 @@ func TestASignInLinkLeadsToNoStranger(t *testing.T) {
 	}
 }
 
-func TestASignInLinkLeadsBackToItsTarget(t *testing.T) {
+func TestSignInLinkReturnsToItsTarget(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	for name, test := range map[string]struct{ rd, want string }{
@@ -73,14 +73,14 @@ func TestASignInLinkLeadsBackToItsTarget(t *testing.T) {
 			u := mesh.user()
 			page := u.get(mesh.url("eu", "billing", "/.iapmesh/sign_in?rd="+url.QueryEscape(test.rd)))
 			if strings.Contains(test.want, "wiki") {
-				page = u.get(mesh.chosen(page, "dev"))
+				page = u.get(mesh.providerLink(page, "dev"))
 			}
 
 			page, err := u.submit(page, ana)
 			if err != nil {
 				t.Fatal(err)
 			}
-			mesh.greeted(page)
+			mesh.expectSignedIn(page)
 			if got := page.Request.URL.String(); got != test.want {
 				t.Errorf("the sign-in ended at %s, want %s", got, test.want)
 			}
@@ -88,7 +88,7 @@ func TestASignInLinkLeadsBackToItsTarget(t *testing.T) {
 	}
 }
 
-func TestTheHostHeaderIsTakenApartOneWay(t *testing.T) {
+func TestSplitHostNormalizesOrRejectsHostHeader(t *testing.T) {
 	t.Parallel()
 	for in, want := range map[string]string{
 		"a.example": "a.example ", "A.Example.": "a.example ", "a.example:443": "a.example ",

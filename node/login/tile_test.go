@@ -17,14 +17,14 @@ func openRoute(name, fields string) string {
 }
 
 // findAll returns the first capture group of each match of pattern in page, with HTML entities decoded.
-func found(pattern, page string) (all []string) {
+func findAll(pattern, page string) (all []string) {
 	for _, match := range regexp.MustCompile(pattern).FindAllStringSubmatch(page, -1) {
 		all = append(all, html.UnescapeString(match[1]))
 	}
 	return all
 }
 
-func TestThePortalShowsTheOrganizationAndIcons(t *testing.T) {
+func TestPortalShowsOrganizationAndIcons(t *testing.T) {
 	t.Parallel()
 	const image = `<svg xmlns="http://www.w3.org/2000/svg"><title>a</title></svg>`
 	mesh := newTestMesh(t)
@@ -37,14 +37,14 @@ func TestThePortalShowsTheOrganizationAndIcons(t *testing.T) {
 	mesh.apply(yaml)
 
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("us", "billing", "/"), ana))
 	page := u.get(mesh.url("us", "auth", "/"))
 	text, source := body(t, page), "data:image/svg+xml;base64,"+base64.StdEncoding.EncodeToString([]byte(image))
-	if got := found(` src="([^"]*)"`, text); !slices.Equal(got, []string{source, source}) {
+	if got := findAll(` src="([^"]*)"`, text); !slices.Equal(got, []string{source, source}) {
 		t.Errorf("image sources on the portal = %q, want the logo and one icon", got)
 	}
 
-	initials := slices.Sorted(slices.Values(found(`class="icon c[0-7]"[^>]*>([^<]*)`, text)))
+	initials := slices.Sorted(slices.Values(findAll(`class="icon c[0-7]"[^>]*>([^<]*)`, text)))
 	if want := []string{"AW", "B", "HR", "O", "R", "ÉR"}; !slices.Equal(initials, want) {
 		t.Errorf("initials on the portal's tiles = %q, want %q", initials, want)
 	}
@@ -57,11 +57,11 @@ func TestThePortalShowsTheOrganizationAndIcons(t *testing.T) {
 	}
 }
 
-func TestThePortalHasASearchOnlyForManyApplications(t *testing.T) {
+func TestPortalShowsSearchBoxOnlyForManyApplications(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u, yaml := mesh.user(), mesh.yaml()
-	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("us", "billing", "/"), ana))
 	for n := 3; n <= 13; n++ { // the user already has access to two applications
 		yaml += openRoute(fmt.Sprint("r", n), fmt.Sprintf("hosts: [r%d.localhost], answer: {status: 200}", n))
 		mesh.apply(yaml)
@@ -71,7 +71,7 @@ func TestThePortalHasASearchOnlyForManyApplications(t *testing.T) {
 	}
 }
 
-func TestThePortalShowsCommandsThatAreSafeToPaste(t *testing.T) {
+func TestPortalShowsCommandsThatAreSafeToPaste(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	tcp := func(name, host string, port int) string {
@@ -85,7 +85,7 @@ func TestThePortalShowsCommandsThatAreSafeToPaste(t *testing.T) {
 			`ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl}]`))
 
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("us", "billing", "/"), ana))
 
 	const ssh = "ssh -o ProxyCommand='iapmesh connect %h:%p' "
 	login := "iapmesh login auth.localhost:" + mesh.port("us")
@@ -101,7 +101,7 @@ func TestThePortalShowsCommandsThatAreSafeToPaste(t *testing.T) {
 		"$(id).ssh.localhost/.iapmesh/tcp/22": nil,
 	} {
 		page := body(t, u.get(mesh.url("us", "auth", "/.iapmesh/routes?q="+url.QueryEscape(asked))))
-		if got := found(`class="copy"><code>([^<]*)`, page); !slices.Equal(got, want) {
+		if got := findAll(`class="copy"><code>([^<]*)`, page); !slices.Equal(got, want) {
 			t.Errorf("portal search for %q: commands = %q, want %q", asked, got, want)
 		}
 	}

@@ -12,7 +12,7 @@ const togetherPath = "/.iapmesh/sign_in/together"
 
 // enableSignInTogether moves billing and wiki to the given domain and lists both in sign_in_together. It
 // returns the configuration.
-func (mesh *testMesh) together(domain string) string {
+func (mesh *testMesh) enableSignInTogether(domain string) string {
 	mesh.t.Helper()
 	mesh.oneDomain()
 	yaml := strings.NewReplacer(
@@ -26,12 +26,12 @@ func (mesh *testMesh) together(domain string) string {
 
 // fetch requests address without following redirects, like a script's API call.
 func (u *user) fetch(address string) *http.Response {
-	u.steer = func(*url.URL) error { return http.ErrUseLastResponse }
-	defer u.goOn()
+	u.onRedirect = func(*url.URL) error { return http.ErrUseLastResponse }
+	defer u.followRedirects()
 	return u.get(address)
 }
 
-func TestAfterASignInTheFirstCallToAnotherHostWorks(t *testing.T) {
+func TestSignInTogetherCreatesSessionsOnAllListedHosts(t *testing.T) {
 	t.Parallel()
 	for domain, back := range map[string][]string{
 		"mesh": {"billing.mesh" + handoffPath, "wiki.mesh" + togetherPath, "auth.mesh/.iapmesh/sign_in",
@@ -42,21 +42,21 @@ func TestAfterASignInTheFirstCallToAnotherHostWorks(t *testing.T) {
 		t.Run(domain, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			mesh.together(domain)
+			mesh.enableSignInTogether(domain)
 			u := mesh.user()
 
-			g := mesh.greeted(u.signIn(mesh.url("eu", "billing."+domain, "/x?y=a%26b"), ana))
+			g := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing."+domain, "/x?y=a%26b"), ana))
 			if g.URI != "/x?y=a%26b" {
 				t.Errorf("the sign-in ended at %s, want /x?y=a%%26b", g.URI)
 			}
 			if got := u.hostsAndPaths(len(back)); !slices.Equal(got, back) {
 				t.Errorf("last redirects of the sign-in = %q, want %q", got, back)
 			}
-			if api := mesh.greeted(u.fetch(mesh.url("eu", "wiki."+domain, "/"))); api.Session != g.Session {
+			if api := mesh.expectSignedIn(u.fetch(mesh.url("eu", "wiki."+domain, "/"))); api.Session != g.Session {
 				t.Errorf("identity at wiki = %+v, want the same session as at billing", api)
 			}
 
-			mesh.refused(u.signOut("wiki."+domain), http.StatusOK, "ended in every region")
+			mesh.expectPage(u.signOut("wiki."+domain), http.StatusOK, "ended in every region")
 			for _, host := range []string{"billing.", "wiki."} {
 				if page := u.fetch(mesh.url("eu", host+domain, "/")); page.StatusCode != http.StatusFound {
 					t.Errorf("status of %s after the sign-out = %d, want 302", host, page.StatusCode)
@@ -66,39 +66,39 @@ func TestAfterASignInTheFirstCallToAnotherHostWorks(t *testing.T) {
 	}
 }
 
-func TestAHostThatAcceptsAnotherProviderIsLeftOut(t *testing.T) {
+func TestSignInTogetherSkipsHostWithAnotherProvider(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	mesh.apply(strings.Replace(mesh.together("mesh"), "identity_providers: [dev]", "identity_providers: [other]", 1))
+	mesh.apply(strings.Replace(mesh.enableSignInTogether("mesh"), "identity_providers: [dev]", "identity_providers: [other]", 1))
 
 	u := mesh.user()
-	page, err := u.submit(u.get(mesh.chosen(u.get(mesh.url("eu", "wiki.mesh", "/x")), "dev")), ana)
+	page, err := u.submit(u.get(mesh.providerLink(u.get(mesh.url("eu", "wiki.mesh", "/x")), "dev")), ana)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if g := mesh.greeted(page); g.URI != "/x" || g.Email != ana {
+	if g := mesh.expectSignedIn(page); g.URI != "/x" || g.Email != ana {
 		t.Errorf("identity = %+v, want ana at /x", g)
 	}
-	if u.has("billing.mesh") {
+	if u.hasSessionCookie("billing.mesh") {
 		t.Error("billing got a session from a provider that it does not accept, want none")
 	}
 }
 
-func TestAnAddressThatIsTooLongToTravelIsStillReached(t *testing.T) {
+func TestSignInTogetherPreservesLongReturnURL(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	mesh.together("mesh")
+	mesh.enableSignInTogether("mesh")
 	long := "/x?y=" + strings.Repeat("%2F", 500)
-	if g := mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing.mesh", long), ana)); g.URI != long {
+	if g := mesh.expectSignedIn(mesh.user().signIn(mesh.url("eu", "billing.mesh", long), ana)); g.URI != long {
 		t.Errorf("the sign-in ended at %s, want the original long URI", g.URI)
 	}
 }
 
-func TestSigningInTogetherLeadsOnlyToHostsOfTheList(t *testing.T) {
+func TestSignInTogetherRedirectsOnlyToListedHosts(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	mesh.together("mesh")
+	mesh.enableSignInTogether("mesh")
 	billing := mesh.url("eu", "billing.mesh", "/")
 
 	for name, address := range map[string]string{
@@ -116,15 +116,15 @@ func TestSigningInTogetherLeadsOnlyToHostsOfTheList(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			mesh.refused(mesh.user().fetch(address), http.StatusBadRequest, "This link is not valid")
+			mesh.expectPage(mesh.user().fetch(address), http.StatusBadRequest, "This link is not valid")
 		})
 	}
 
 	t.Run("a link of somebody else", func(t *testing.T) {
 		t.Parallel()
 		u := mesh.user()
-		if g := mesh.greeted(u.signIn(mesh.url("eu", "wiki.mesh", togetherPath+"?rd="+billing), ana)); g.URI != "/" ||
-			!u.has("wiki.mesh") {
+		if g := mesh.expectSignedIn(u.signIn(mesh.url("eu", "wiki.mesh", togetherPath+"?rd="+billing), ana)); g.URI != "/" ||
+			!u.hasSessionCookie("wiki.mesh") {
 			t.Errorf("identity after following a valid link = %+v, want to end at /, with a session on wiki.mesh too", g)
 		}
 	})

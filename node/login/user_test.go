@@ -19,9 +19,9 @@ import (
 // URL or stop the browser there.
 type user struct {
 	*dev.Browser
-	mesh  *testMesh
-	hops  []string
-	steer func(*url.URL) error
+	mesh       *testMesh
+	hops       []string
+	onRedirect func(*url.URL) error
 }
 
 func (mesh *testMesh) user() *user {
@@ -31,8 +31,8 @@ func (mesh *testMesh) user() *user {
 
 	rules := u.Client.CheckRedirect
 	u.Client.CheckRedirect = func(r *http.Request, via []*http.Request) error {
-		if u.steer != nil {
-			if err := u.steer(r.URL); err != nil {
+		if u.onRedirect != nil {
+			if err := u.onRedirect(r.URL); err != nil {
 				return err
 			}
 		}
@@ -58,7 +58,7 @@ func (u *user) hostsAndPaths(n int) []string {
 // stopAt makes the browser stop before it follows a redirect to path. This applies until followRedirects is
 // called.
 func (u *user) stopAt(path string) {
-	u.steer = func(to *url.URL) error {
+	u.onRedirect = func(to *url.URL) error {
 		if to.Path == path {
 			return http.ErrUseLastResponse
 		}
@@ -67,7 +67,7 @@ func (u *user) stopAt(path string) {
 }
 
 // followRedirects undoes stopAt, so that the browser follows all redirects again.
-func (u *user) goOn() { u.steer = nil }
+func (u *user) followRedirects() { u.onRedirect = nil }
 
 func (u *user) get(address string) *http.Response {
 	u.mesh.t.Helper()
@@ -91,7 +91,7 @@ func (u *user) signIn(address, username string) *http.Response {
 func (u *user) ticketURL(address, username string) string {
 	u.mesh.t.Helper()
 	u.stopAt(handoffPath)
-	defer u.goOn()
+	defer u.followRedirects()
 	page := u.signIn(address, username)
 	location, err := page.Location()
 	if err != nil || location.Path != handoffPath {
@@ -113,9 +113,9 @@ func body(t testing.TB, r *http.Response) string {
 
 // expectSignedIn checks that the response came from the test application, and returns the identity that the
 // application reported.
-func (mesh *testMesh) greeted(page *http.Response) greeting {
+func (mesh *testMesh) expectSignedIn(page *http.Response) identityEcho {
 	mesh.t.Helper()
-	var g greeting
+	var g identityEcho
 	if page.StatusCode != http.StatusOK || json.Unmarshal([]byte(body(mesh.t, page)), &g) != nil {
 		mesh.t.Fatalf("%s returned status %d, want 200 with the application's JSON response; body: %s",
 			page.Request.URL, page.StatusCode, body(mesh.t, page))
@@ -125,7 +125,7 @@ func (mesh *testMesh) greeted(page *http.Response) greeting {
 
 // expectPage checks that the response is one of the mesh's own pages, with the given status and text. For
 // an error status, it also checks that the denial was audited.
-func (mesh *testMesh) refused(page *http.Response, status int, text string) {
+func (mesh *testMesh) expectPage(page *http.Response, status int, text string) {
 	mesh.t.Helper()
 	if page.StatusCode != status || !strings.Contains(body(mesh.t, page), text) {
 		mesh.t.Errorf("%s returned status %d with page %s, want %d with %q",

@@ -12,20 +12,20 @@ import (
 )
 
 // The provider's ID tokens identify the user but carry no email address or groups.
-func TestWhatTheTokenLeavesOutIsAskedOfTheProvider(t *testing.T) {
+func TestClaimsMissingFromIDTokenComeFromUserInfo(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.leanTokens = true
 	mesh.startProvider("dev", idp.User{Username: ana, Groups: []string{"engineering"}})
 	mesh.apply(mesh.yaml())
 
-	got := mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing", "/"), ana))
+	got := mesh.expectSignedIn(mesh.user().signIn(mesh.url("eu", "billing", "/"), ana))
 	if !got.Allowed || got.Email != ana || gocmp.Diff([]string{"dev/engineering"}, got.Groups) != "" {
 		t.Errorf("identity = %+v, want ana in dev/engineering, with access allowed", got)
 	}
 }
 
-func TestTheUserInfoEndpointCompletesTheTokenAlone(t *testing.T) {
+func TestUserInfoOnlyFillsClaimsMissingFromIDToken(t *testing.T) {
 	t.Parallel()
 	says := func(text string) http.HandlerFunc {
 		return func(rw http.ResponseWriter, _ *http.Request) { _, _ = rw.Write([]byte(text)) }
@@ -60,7 +60,7 @@ func TestTheUserInfoEndpointCompletesTheTokenAlone(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.claims = func(c map[string]any) {
 				for name, value := range test.claims {
 					c[name] = value
@@ -73,7 +73,7 @@ func TestTheUserInfoEndpointCompletesTheTokenAlone(t *testing.T) {
 				test.userInfo(rw, r)
 			}
 
-			got := mesh.greeted(mesh.user().get(mesh.url("eu", "billing", "/")))
+			got := mesh.expectSignedIn(mesh.user().get(mesh.url("eu", "billing", "/")))
 			if got.Email != test.email || got.GroupsUnknown != (test.groups == nil) ||
 				gocmp.Diff(test.groups, got.Groups) != "" {
 				t.Errorf("identity = %+v, want email %q and groups %v (unknown if there are none)", got, test.email, test.groups)
@@ -82,24 +82,24 @@ func TestTheUserInfoEndpointCompletesTheTokenAlone(t *testing.T) {
 	}
 }
 
-func TestAnIssuerForManyTenantsNamesTheTenantOfEachUser(t *testing.T) {
+func TestMultiTenantIssuerPrefixesSubjectAndGroupsWithTenant(t *testing.T) {
 	t.Parallel()
 	const tenant = "9122040d-6c67-4c5b-b112-36a304b66dad"
 	for name, test := range map[string]struct {
 		discovered, issuer string         // URL paths on the provider's host
 		claims             map[string]any // claims in addition to groups and email
 		allow              string         // the group that billing allows
-		want               greeting       // the expected identity, including the policy decision
+		want               identityEcho   // the expected identity, including the policy decision
 		refused            bool
 	}{
 		"a group of the tenant": {issuer: "/" + tenant + "/v2.0", allow: tenant + "/eng",
-			want: greeting{Subject: "dev/" + tenant + "/1", Groups: []string{"dev/" + tenant + "/eng"}, Allowed: true}},
+			want: identityEcho{Subject: "dev/" + tenant + "/1", Groups: []string{"dev/" + tenant + "/eng"}, Allowed: true}},
 		"a group of another tenant": {issuer: "/other/v2.0", allow: tenant + "/eng",
-			want: greeting{Subject: "dev/other/1", Groups: []string{"dev/other/eng"}}},
+			want: identityEcho{Subject: "dev/other/1", Groups: []string{"dev/other/eng"}}},
 		"a policy without a tenant": {issuer: "/" + tenant + "/v2.0", allow: "eng",
-			want: greeting{Subject: "dev/" + tenant + "/1", GroupsUnknown: true}},
+			want: identityEcho{Subject: "dev/" + tenant + "/1", GroupsUnknown: true}},
 		"an address of the tenant's domain": {issuer: "/" + tenant + "/v2.0", allow: tenant + "/ops",
-			claims: map[string]any{"xms_edov": "1"}, want: greeting{Subject: "dev/" + tenant + "/1", Email: ana,
+			claims: map[string]any{"xms_edov": "1"}, want: identityEcho{Subject: "dev/" + tenant + "/1", Email: ana,
 				Groups: []string{"dev/" + tenant + "/eng"}}},
 		"no tenant":        {issuer: "//v2.0", refused: true},
 		"a path as tenant": {issuer: "/a/b/v2.0", refused: true},
@@ -109,7 +109,7 @@ func TestAnIssuerForManyTenantsNamesTheTenantOfEachUser(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.discovery = func(d map[string]any) { d["issuer"] = e.server.URL + "/{tenantid}/v2.0" }
 			e.claims = func(c map[string]any) {
 				c["iss"], c["groups"], c["email"] = e.server.URL+test.issuer, []string{"eng"}, ana
@@ -123,11 +123,11 @@ func TestAnIssuerForManyTenantsNamesTheTenantOfEachUser(t *testing.T) {
 
 			page := mesh.user().get(mesh.url("eu", "billing", "/"))
 			if test.refused {
-				mesh.refused(page, http.StatusForbidden, "sent an invalid response")
+				mesh.expectPage(page, http.StatusForbidden, "sent an invalid response")
 				return
 			}
 
-			got := mesh.greeted(page)
+			got := mesh.expectSignedIn(page)
 			got.Session, got.Node, got.URI = "", "", ""
 			if diff := gocmp.Diff(test.want, got); diff != "" {
 				t.Errorf("identity (-want +got):\n%s", diff)

@@ -19,18 +19,18 @@ import (
 )
 
 // fakeAggregator is an audit aggregator that returns canned responses.
-type recordedStatus struct {
+type fakeAggregator struct {
 	iapmeshv1.AuditServiceClient
 	queried []*iapmeshv1.QueryResponse
 	fetched []*iapmeshv1.FetchResponse
 }
 
-type told[M any] struct {
+type cannedStream[M any] struct {
 	grpc.ClientStream
 	left []*M
 }
 
-func (s *told[M]) Recv() (*M, error) {
+func (s *cannedStream[M]) Recv() (*M, error) {
 	if len(s.left) == 0 {
 		return nil, io.EOF
 	}
@@ -39,21 +39,21 @@ func (s *told[M]) Recv() (*M, error) {
 	return m, nil
 }
 
-func (t recordedStatus) Query(
+func (t fakeAggregator) Query(
 	context.Context, *iapmeshv1.QueryRequest, ...grpc.CallOption,
 ) (grpc.ServerStreamingClient[iapmeshv1.QueryResponse], error) {
-	return &told[iapmeshv1.QueryResponse]{left: t.queried}, nil
+	return &cannedStream[iapmeshv1.QueryResponse]{left: t.queried}, nil
 }
 
-func (t recordedStatus) Fetch(
+func (t fakeAggregator) Fetch(
 	context.Context, *iapmeshv1.FetchRequest, ...grpc.CallOption,
 ) (grpc.ServerStreamingClient[iapmeshv1.FetchResponse], error) {
-	return &told[iapmeshv1.FetchResponse]{left: t.fetched}, nil
+	return &cannedStream[iapmeshv1.FetchResponse]{left: t.fetched}, nil
 }
 
 // The leader must verify signatures. Otherwise a compromised aggregator could lock everyone out by forging
 // revocation records in the name of control nodes.
-func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
+func TestLeaderRestoresOnlyDenialsSignedByControlNodes(t *testing.T) {
 	t.Parallel()
 	begun := time.Now().Add(-time.Hour).Truncate(time.Millisecond)
 	run := audit.Run(uint64(begun.UnixMilli())<<16 | 7)
@@ -82,7 +82,7 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			auditLog := recordedStatus{queried: []*iapmeshv1.QueryResponse{
+			auditLog := fakeAggregator{queried: []*iapmeshv1.QueryResponse{
 				{Id: audit.ID{Node: "n-control", Run: run.String()}.String(), Record: tc.shown},
 			}}
 			frame := audit.AppendFrame(nil, audit.Frame{Run: run, Body: tc.shown})
@@ -120,7 +120,7 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 	}
 }
 
-func TestWhichCommitsALeaderTakesForLost(t *testing.T) {
+func TestLostRangeFindsUnsettledLostCommits(t *testing.T) {
 	t.Parallel()
 	const lostTerm, keptTerm, ownTerm = 5, 8, 9
 	began := txn.Inherited{Revision: revision.Revision{Epoch: 1, Term: keptTerm, Index: 40}, Since: time.Now()}

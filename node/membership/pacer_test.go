@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-func TestTheQuestionsOfAllNodesAreSpread(t *testing.T) {
+func TestMembershipQueriesAreSpreadOverTime(t *testing.T) {
 	t.Parallel()
 	for nodes, want := range map[int]struct{ mostAtOnce, leastEach int }{
 		10: {10, 30}, 300: {300, 30}, 5_000: {600, 1}, 10_000: {600, 1},
@@ -35,13 +35,13 @@ func TestTheQuestionsOfAllNodesAreSpread(t *testing.T) {
 	}
 }
 
-func TestNodesThatReceiveCommitsDoNotAsk(t *testing.T) {
+func TestNodesReceivingCommitsSkipMembershipQueries(t *testing.T) {
 	t.Parallel()
 	const nodes = 5_000
 	all, now := make([]queryPacer, nodes), time.Now()
 	served := revision.Revision{Epoch: 1, Index: 1}
 	asked := map[int]bool{}
-	look := func() (asking int) {
+	tick := func() (asking int) {
 		now = now.Add(searchEvery)
 		for i := range all {
 			all[i].observe(served, now)
@@ -58,14 +58,14 @@ func TestNodesThatReceiveCommitsDoNotAsk(t *testing.T) {
 		if i%3 == 1 {
 			served.Index++
 		}
-		if asking := look(); asking > 0 {
+		if asking := tick(); asking > 0 {
 			t.Fatalf("%d nodes query although they receive commits, want 0", asking)
 		}
 	}
 
 	// After the commits stop, every node queries within one round, but not all at once.
 	for range (trustedFor + nodes*askPerNode) / searchEvery {
-		if asking := look(); asking > 600 {
+		if asking := tick(); asking > 600 {
 			t.Errorf("%d nodes query at once, want at most 600", asking)
 		}
 	}

@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func check(t *testing.T, err error) {
+func mustSucceed(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -32,32 +32,32 @@ func newMembership(t *testing.T, logger *slog.Logger) *Membership {
 	dir := t.TempDir()
 	id, err := identity.Open(t.Context(), identity.Config{Name: "n", Region: "r", Roles: []string{"control"},
 		Directory: seal.Directory{Path: dir, URLs: []string{seal.KeyFileURL(filepath.Join(dir, "seal.key"))}}})
-	check(t, err)
+	mustSucceed(t, err)
 
 	now := time.Now()
 	authority, key, err := keyring.NewAuthority(nil, now, "mesh.test")
-	check(t, err)
+	mustSucceed(t, err)
 	der, err := keyring.NewCSR(id.NodeKey())
-	check(t, err)
+	mustSucceed(t, err)
 	csr, err := keyring.ParseCSR(der)
-	check(t, err)
+	mustSucceed(t, err)
 	leaf, err := keyring.IssueNode(authority, key, csr,
 		keyring.NodeTemplate{TrustDomain: "mesh.test", Region: "r", NodeID: "n-1", Control: true, Now: now})
-	check(t, err)
+	mustSucceed(t, err)
 
-	check(t, id.Enroll("n-1", "m-1", "mesh.test", revision.Revision{Epoch: 1},
+	mustSucceed(t, id.Enroll("n-1", "m-1", "mesh.test", revision.Revision{Epoch: 1},
 		identity.Contact{Certificate: leaf.Raw, Bundle: [][]byte{authority.Certificate.Raw}}))
 	own, err := id.Present()
-	check(t, err)
+	mustSucceed(t, err)
 
 	source := new(state.Source)
 	m, err := New(Config{Identity: id, Presented: own, Source: source, Freshness: state.NewFreshness(source, nil),
 		Leader: &leaderclient.Client{ControlNodes: id.ControlNodes}, Logger: logger, Now: time.Now})
-	check(t, err)
+	mustSucceed(t, err)
 	return m
 }
 
-func TestACertificateIsRenewedAtTwoThirdsOfItsLifeGiveOrTake(t *testing.T) {
+func TestCertificateRenewsAtTwoThirdsOfLifetimeWithJitter(t *testing.T) {
 	t.Parallel()
 	m := newMembership(t, slog.New(slog.DiscardHandler))
 	leaf := m.Presented.Certificate().Leaf
@@ -87,7 +87,7 @@ func TestACertificateIsRenewedAtTwoThirdsOfItsLifeGiveOrTake(t *testing.T) {
 
 // An expired node cannot learn of its expiry from its view, because no control node lets it follow. Only
 // the leader's response to its reports can tell it.
-func TestANodeRenewsWhenTheLeaderSaysThatItHasExpired(t *testing.T) {
+func TestNodeRenewsWhenLeaderReportsItExpired(t *testing.T) {
 	t.Parallel()
 	var log bytes.Buffer
 	m := newMembership(t, slog.New(slog.NewTextHandler(&log, nil)))
@@ -111,7 +111,7 @@ func TestANodeRenewsWhenTheLeaderSaysThatItHasExpired(t *testing.T) {
 		}
 		cancel()
 
-		check(t, <-ended)
+		mustSucceed(t, <-ended)
 		if !strings.Contains(log.String(), "certificate not renewed") { // the attempt fails because there is no leader
 			t.Error("the log has no \"certificate not renewed\" line, want a renewal attempt after the expiry signal")
 		}

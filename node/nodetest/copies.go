@@ -43,9 +43,9 @@ func (r *Region) Unready() string {
 		return ""
 	}
 	defer resp.Body.Close()
-	var said struct{ Reasons []string }
-	if err := json.NewDecoder(resp.Body).Decode(&said); err != nil {
+	var readiness struct{ Reasons []string }
+	if err := json.NewDecoder(resp.Body).Decode(&readiness); err != nil {
 		return ""
 	}
-	return strings.Join(said.Reasons, "; ")
+	return strings.Join(readiness.Reasons, "; ")
 }

@@ -261,7 +261,7 @@ func (m *Mesh) Cut(region string) { m.network.cut(m.In(region).config.Listen.Mes
 func (m *Mesh) Heal(region string) { m.network.heal(m.In(region).config.Listen.Mesh) }
 
 // SlowDown delays each new connection between a region and the others.
-func (m *Mesh) SlowDown(region string) { m.network.moveAway(m.In(region).config.Listen.Mesh) }
+func (m *Mesh) SlowDown(region string) { m.network.slowDown(m.In(region).config.Listen.Mesh) }
 
 // Advance moves the clock forward for nodes that are started afterwards.
 func (m *Mesh) Advance(d time.Duration) { m.offset.Add(int64(d)) }

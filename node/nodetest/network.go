@@ -15,10 +15,10 @@ import (
 // that cross a partition. Traffic to other addresses, such as gossip, always passes, because no test
 // assertion depends on gossip.
 type network struct {
-	mu    sync.Mutex
-	away  map[string]bool // mesh addresses that are cut off; guarded by mu
-	far   map[string]bool // mesh addresses whose connections are delayed; guarded by mu
-	conns map[*link]bool  // open connections; guarded by mu
+	mu          sync.Mutex
+	partitioned map[string]bool // mesh addresses that are cut off; guarded by mu
+	delayed     map[string]bool // mesh addresses whose connections are delayed; guarded by mu
+	conns       map[*link]bool  // open connections; guarded by mu
 
 	names map[string]string // host:port → mesh address, for nodes that advertise a name; guarded by mu
 
@@ -45,12 +45,12 @@ type link struct {
 const farAway = 300 * time.Millisecond
 
 func newNetwork() *network {
-	return &network{away: map[string]bool{}, far: map[string]bool{}, conns: map[*link]bool{},
+	return &network{partitioned: map[string]bool{}, delayed: map[string]bool{}, conns: map[*link]bool{},
 		names: map[string]string{}, blocked: map[string]bool{}, silent: map[direction]chan struct{}{}}
 }
 
 func (n *network) severed(from, to string) bool {
-	return from != to && (n.away[from] || n.away[to] || n.blocked[to])
+	return from != to && (n.partitioned[from] || n.partitioned[to] || n.blocked[to])
 }
 
 // dialFrom returns the dial function for the node whose mesh address is from. If source is not empty,
@@ -61,7 +61,7 @@ func (n *network) dialFrom(from, source string) func(context.Context, string, st
 		if addr := n.names[to]; addr != "" {
 			to = addr
 		}
-		severed, far := n.severed(from, to), n.far[from] || n.far[to]
+		severed, far := n.severed(from, to), n.delayed[from] || n.delayed[to]
 		n.mu.Unlock()
 
 		if far {
@@ -105,7 +105,7 @@ func (l *link) Close() error {
 
 func (n *network) cut(addr string) {
 	n.mu.Lock()
-	n.away[addr] = true
+	n.partitioned[addr] = true
 	n.mu.Unlock()
 
 	n.closeLinks(func(l *link) bool { return l.from == addr || l.to == addr })
@@ -144,18 +144,18 @@ func (n *network) closeLinks(match func(*link) bool) {
 func (n *network) isCut(addr string) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.away[addr]
+	return n.partitioned[addr]
 }
 
 func (n *network) heal(addr string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	delete(n.away, addr)
+	delete(n.partitioned, addr)
 	delete(n.blocked, addr)
 }
 
-func (n *network) moveAway(addr string) {
+func (n *network) slowDown(addr string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.far[addr] = true
+	n.delayed[addr] = true
 }

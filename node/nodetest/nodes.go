@@ -30,7 +30,7 @@ func (m *Mesh) IssueKey(name string, adjust func(*iapmeshv1.IssueKeyRequest)) Ke
 	m.t.Helper()
 	secret := m.NewSecret()
 	m.Issue(name, secret.PublicKey(), adjust)
-	return m.keep(secret)
+	return m.writeKeyFile(secret)
 }
 
 // IssuePrivateKey issues a key for any number of private proxies of a region.
@@ -85,7 +85,7 @@ func lookup[S, Req, Resp any](m *Mesh, what string, f method[S, Req, Resp], req 
 // RotateKey rotates a provisioning key and returns its successor.
 func (m *Mesh) RotateKey(id string) Key {
 	m.t.Helper()
-	return m.keep(m.RotateKeyWithGrace(id, 0))
+	return m.writeKeyFile(m.RotateKeyWithGrace(id, 0))
 }
 
 // RotateKeyWithGrace rotates a provisioning key with the given grace period, and returns the successor's
@@ -107,7 +107,7 @@ func (m *Mesh) RevokeKey(id string, cascade iapmeshv1.Cascade) {
 	m.AwaitRollout(rollout)
 }
 
-func (m *Mesh) keep(secret keyring.ProvisioningSecret) Key {
+func (m *Mesh) writeKeyFile(secret keyring.ProvisioningSecret) Key {
 	k := Key{ID: secret.ID(), File: filepath.Join(m.dir, secret.ID()+".key")}
 	m.must("write key "+k.ID, os.WriteFile(k.File, []byte(secret.String()), 0o600))
 	return k

@@ -91,13 +91,13 @@ func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case "/.well-known/ssf-configuration":
 		_ = json.NewEncoder(w).Encode(map[string]string{"issuer": t.issuer, "jwks_uri": t.issuer + "/keys"})
 	case "/poll":
-		var ask struct{ Ack []string }
-		if json.NewDecoder(r.Body).Decode(&ask) != nil || r.Header.Get("Authorization") != "Bearer "+clientSeed {
+		var pollRequest struct{ Ack []string }
+		if json.NewDecoder(r.Body).Decode(&pollRequest) != nil || r.Header.Get("Authorization") != "Bearer "+clientSeed {
 			w.WriteHeader(http.StatusUnauthorized)
 			return
 		}
 
-		for _, id := range ask.Ack {
+		for _, id := range pollRequest.Ack {
 			if t.unacked.Swap(nil) != nil {
 				t.acked <- id
 			}

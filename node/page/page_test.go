@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-func TestThePolicyAllowsThePagesOwnStyleAndNothingElse(t *testing.T) {
+func TestCSPAllowsOnlyThePagesOwnStyle(t *testing.T) {
 	t.Parallel()
 	w := httptest.NewRecorder()
 	page.Parse(`{{define "title"}}T{{end}}{{define "body"}}<p>{{.}}</p>{{end}}`).Write(w, http.StatusTeapot,
@@ -45,7 +45,7 @@ func TestThePolicyAllowsThePagesOwnStyleAndNothingElse(t *testing.T) {
 	}
 }
 
-func TestAPageMayHaveOnlyTheScriptsAndEventsThatItsTextNames(t *testing.T) {
+func TestCSPAllowsScriptsAndEventsOnlyIfTemplateUsesThem(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct{ text, want string }{
 		"text":   {`{{define "body"}}<p>text</p>{{end}}`, ""},
@@ -63,7 +63,7 @@ func TestAPageMayHaveOnlyTheScriptsAndEventsThatItsTextNames(t *testing.T) {
 	}
 }
 
-func TestAMessageEscapesWhatItIsToldAndFollowsNoScript(t *testing.T) {
+func TestMessageEscapesTextAndDropsJavaScriptLinks(t *testing.T) {
 	t.Parallel()
 	w := httptest.NewRecorder()
 	page.Message{
@@ -93,7 +93,7 @@ func TestAMessageEscapesWhatItIsToldAndFollowsNoScript(t *testing.T) {
 	}
 }
 
-func TestARequestIDHasACopyButtonWhoseScriptThePolicyAllows(t *testing.T) {
+func TestRequestIDHasCopyButtonAllowedByCSP(t *testing.T) {
 	t.Parallel()
 	for _, contact := range []string{"", "IT"} {
 		w := httptest.NewRecorder()
@@ -112,7 +112,7 @@ func TestARequestIDHasACopyButtonWhoseScriptThePolicyAllows(t *testing.T) {
 	}
 }
 
-func TestATimeBecomesAnElementOnlyWhereOneCanStand(t *testing.T) {
+func TestTimeRendersAsElementOnlyInBodyText(t *testing.T) {
 	t.Parallel()
 	at := time.Date(2030, 1, 2, 9, 0, 0, 0, time.UTC)
 	marked := page.Time(at, "09:00 UTC")
@@ -146,7 +146,7 @@ func TestATimeBecomesAnElementOnlyWhereOneCanStand(t *testing.T) {
 	}
 }
 
-func TestATimeElementOfAPageGetsNoSecondOne(t *testing.T) {
+func TestTimeInsideTimeElementIsNotNested(t *testing.T) {
 	t.Parallel()
 	got, err := page.Parse(`{{define "title"}}T{{end}}{{define "body"}}<time datetime="x">{{.}}</time>{{end}}`).
 		Part("body", page.Time(time.Now(), "today"))
@@ -155,7 +155,7 @@ func TestATimeElementOfAPageGetsNoSecondOne(t *testing.T) {
 	}
 }
 
-func TestEachSheetShowsTheBrandOfItsWriter(t *testing.T) {
+func TestPageShowsBrandFromResponseWriter(t *testing.T) {
 	t.Parallel()
 	for logo, want := range map[string]string{
 		"":                         `<span class="owner"><strong>A &lt;b&gt;</strong></span>`,

@@ -17,7 +17,7 @@ import (
 
 const browser = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"
 
-func TestWhoIsSentToSignInAndWhoIsToldOf(t *testing.T) {
+func TestUnauthenticatedNavigationRedirectsAndOthersGet401(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	const redirect, problem = http.StatusFound, http.StatusUnauthorized
@@ -83,21 +83,21 @@ func TestWhoIsSentToSignInAndWhoIsToldOf(t *testing.T) {
 }
 
 // Unauthenticated requests from programs have no audit record, so the response itself must give the reason.
-func TestProgramsLearnWhyTheyHaveToSignIn(t *testing.T) {
+func TestUnauthenticatedResponseExplainsMissingOrRevokedSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
-	over, sid := mesh.signInAs("okta/finance")
+	revokedCookie, sid := mesh.signInAs("okta/finance")
 	mesh.revoke(sid)
 
 	for want, cookie := range map[string]*http.Cookie{"You are not signed in.": nil,
-		"Your session has expired or was revoked.": over} {
+		"Your session has expired or was revoked.": revokedCookie} {
 		if res := mesh.get("billing.example.com", "/", cookie); res.StatusCode != 401 || !strings.Contains(res.body, want) {
 			t.Errorf("response = %d %s, want 401 with %q", res.StatusCode, res.body, want)
 		}
 	}
 }
 
-func TestTheDeniedAreToldAndNeverRedirected(t *testing.T) {
+func TestDeniedUserGets403WithoutRedirect(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	cookie, _ := mesh.signInAs("okta/<b>staff")
@@ -133,14 +133,14 @@ func TestTheDeniedAreToldAndNeverRedirected(t *testing.T) {
 			res.body, res.Header, err)
 	}
 
-	records := mesh.kind("decision", 2)
+	records := mesh.awaitRecords("decision", 2)
 	if records[0].Decision != "deny" || records[0].Reason != "default deny; billing#0 would allow it in group okta/finance" ||
 		records[0].Actor.Subject != "okta/00u1" || records[0].RequestID != id {
 		t.Errorf("decision record = %+v, want a default deny for okta/00u1 that names the missing group and has the request ID",
 			records[0])
 	}
-	if mesh.kind("outcome", 2)[0].Status != http.StatusForbidden {
-		t.Errorf("outcome record = %+v, want status 403", mesh.kind("outcome", 2)[0])
+	if mesh.awaitRecords("outcome", 2)[0].Status != http.StatusForbidden {
+		t.Errorf("outcome record = %+v, want status 403", mesh.awaitRecords("outcome", 2)[0])
 	}
 	if strings.Contains(res.body, "default deny") {
 		t.Error("the response contains the policy's reason, want it only in the audit record")
@@ -149,7 +149,7 @@ func TestTheDeniedAreToldAndNeverRedirected(t *testing.T) {
 
 // The audit record of a denial describes the user, even one with many groups, and names the route's policy
 // that came closest to allowing the request. The error page reveals none of this.
-func TestARefusalSaysWhatWasMissing(t *testing.T) {
+func TestDenialRecordNamesNearestPolicyAndMissingCondition(t *testing.T) {
 	t.Parallel()
 	groups := make([]string, 0, 45)
 	for i := range 45 {
@@ -176,7 +176,7 @@ allow:
 		t.Errorf("response = %d %s, want 403 without any details of the policy", res.StatusCode, res.body)
 	}
 
-	got := mesh.kind("decision", 1)[0]
+	got := mesh.awaitRecords("decision", 1)[0]
 	if got.Reason != "default deny; vault#1 would allow it with a second factor in the last 15m0s" ||
 		got.Detail["nearest_policy"] != "vault#1" || got.Detail["missing"] != "with a second factor in the last 15m0s" {
 		t.Errorf("decision reason = %q with details %v, want vault#1 as the nearest policy, missing only recent MFA",
@@ -190,14 +190,14 @@ allow:
 	if res := mesh.get("billing.example.com", "/", mesh.ana()); res.StatusCode != http.StatusOK {
 		t.Errorf("response for an allowed user = %d %s, want 200", res.StatusCode, res.body)
 	}
-	if who := mesh.kind("decision", 2)[1].Actor; who.Groups != nil || !who.SignedInAt.IsZero() {
+	if who := mesh.awaitRecords("decision", 2)[1].Actor; who.Groups != nil || !who.SignedInAt.IsZero() {
 		t.Errorf("actor in the allow record = %+v, want no groups or sign-in time, to keep the record small", who)
 	}
 }
 
 // Scripts that keep sending requests without a session are only counted. An error page that a person sees
 // gets its own audit record.
-func TestAPageWithoutASessionSaysWhyInTheRecord(t *testing.T) {
+func TestExpiredSessionPageIsAuditedWithReason(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	expired, _ := mesh.renewable(3*time.Hour, nil)
@@ -238,13 +238,13 @@ func TestOpenRoutesNeedNoSession(t *testing.T) {
 		t.Error("the application got an assertion or a cookie for a revoked session, want neither")
 	}
 
-	if r := mesh.kind("decision", 3); r[0].Actor.Subject != "" || r[1].Actor.Subject != "okta/00u1" ||
+	if r := mesh.awaitRecords("decision", 3); r[0].Actor.Subject != "" || r[1].Actor.Subject != "okta/00u1" ||
 		r[2].Actor.Subject != "" {
 		t.Errorf("decision records = %+v, want a subject only in the second (okta/00u1)", r)
 	}
 }
 
-func TestARevokedSessionSignsInAnew(t *testing.T) {
+func TestRevokedOrInvalidSessionRequiresNewSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	cookie, sid := mesh.signInAs("okta/finance")
@@ -273,7 +273,7 @@ func TestARevokedSessionSignsInAnew(t *testing.T) {
 
 // A node whose view does not yet contain a token's signing key waits for the key. It never redirects the
 // user to sign in.
-func TestAKeyYoungerThanTheView(t *testing.T) {
+func TestProxyWaitsForSigningKeyNewerThanItsView(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	cookie := mesh.ana()
@@ -311,7 +311,7 @@ func TestAKeyYoungerThanTheView(t *testing.T) {
 	}
 }
 
-func TestStaleViews(t *testing.T) {
+func TestMaxStalenessDeniesOrAllowsByOnStale(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		onStale string
@@ -342,7 +342,7 @@ func TestStaleViews(t *testing.T) {
 				t.Errorf("response = %d %v, want status %v, with the code \"stale\" if 503", res.StatusCode, res.Header, tc.want)
 			}
 
-			r := mesh.kind("decision", 1)[0]
+			r := mesh.awaitRecords("decision", 1)[0]
 			if !strings.Contains(r.Reason, tc.reason) || (r.Decision == "allow") != (tc.want == 200) ||
 				(r.ViewAgeMS == -1) != !tc.known {
 				t.Errorf("decision record = %+v, want a reason with %q, a decision that matches the status, and a view age of -1 only if unknown",
@@ -356,7 +356,7 @@ func TestStaleViews(t *testing.T) {
 	}
 }
 
-func TestOwnPathsAreServedOnEveryHost(t *testing.T) {
+func TestBuiltInEndpointsAreServedOnEveryHost(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	cookie, sid := mesh.signInAs("okta/finance")
@@ -417,7 +417,7 @@ func TestOwnPathsAreServedOnEveryHost(t *testing.T) {
 	}
 }
 
-func TestANodeServesOnlyWhatItsKeyCovers(t *testing.T) {
+func TestNodeRefusesUnselectedRoutesAndAllWhenQuarantined(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	edit := func(f func(*keyring.Node)) {
@@ -442,7 +442,7 @@ func TestANodeServesOnlyWhatItsKeyCovers(t *testing.T) {
 	}
 }
 
-func TestUpstreamsOfTheRegionComeFirst(t *testing.T) {
+func TestNearestUpstreamIsPreferred(t *testing.T) {
 	t.Parallel()
 	// This upstream is healthy, so only the order of preference keeps requests away from it.
 	farther := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -484,7 +484,7 @@ allow: [{anyone: true}]
 	}
 }
 
-func TestConfigurationsComeAndGo(t *testing.T) {
+func TestChangedRouteHostTakesEffectImmediately(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	mesh.get("open.example.com", "/", nil).echo(t)
@@ -499,7 +499,7 @@ func TestConfigurationsComeAndGo(t *testing.T) {
 	}
 }
 
-func TestTheRecordOfARefusalHasTheListThatCausedIt(t *testing.T) {
+func TestDenialRecordShowsDelimitedGroupThatMatchedDeny(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML + `---
 kind: Route
@@ -515,7 +515,7 @@ deny: [{groups: [okta/temps]}]
 	if res := mesh.get("vault.example.com", "/", cookie); res.StatusCode != http.StatusForbidden {
 		t.Errorf("response = %d %s, want 403", res.StatusCode, res.body)
 	}
-	if got := mesh.kind("decision", 1)[0]; strings.Join(got.Actor.Groups, " ") != "okta/sales,temps …+1" ||
+	if got := mesh.awaitRecords("decision", 1)[0]; strings.Join(got.Actor.Groups, " ") != "okta/sales,temps …+1" ||
 		!strings.HasPrefix(got.Reason, "forbidden by vault!0; a group of this user may be a list with okta/temps") {
 		t.Errorf("denial record has groups %q and reason %q, want \"okta/sales,temps\" listed, and named as a possible list with okta/temps",
 			got.Actor.Groups, got.Reason)

@@ -55,7 +55,7 @@ func newTwoServerMesh(t *testing.T, routes string, status *atomic.Int64) (*testM
 	return mesh, names
 }
 
-func TestLoginThatFailsAtOneAddressWarns(t *testing.T) {
+func TestUpstreamLoginFailureAtOneAddressRaisesWarning(t *testing.T) {
 	t.Parallel()
 	var status atomic.Int64
 	status.Store(http.StatusUnauthorized)
@@ -69,9 +69,9 @@ func TestLoginThatFailsAtOneAddressWarns(t *testing.T) {
 	mesh.eventually("a request succeeds at the other server", func() bool { return ping() == http.StatusOK })
 
 	got := mesh.proxy.LoginWarnings()
-	if len(got) != 1 || !strings.Contains(got[0].Text, "at 127.0.0.2:") || len(answering(mesh.proxy)) > 0 {
+	if len(got) != 1 || !strings.Contains(got[0].Text, "at 127.0.0.2:") || len(healthyRoutes(mesh.proxy)) > 0 {
 		t.Errorf("login warnings = %v and healthy routes = %v, want one warning about 127.0.0.2 and no healthy route",
-			got, answering(mesh.proxy))
+			got, healthyRoutes(mesh.proxy))
 	}
 
 	names.Set("127.0.0.1")

@@ -15,7 +15,7 @@ import (
 
 // Applications such as socket.io keep a client's state in one instance, so that instance must get all of
 // the client's requests. This includes its WebSocket, and requests that enter the mesh at another node.
-func TestAffinity(t *testing.T) {
+func TestAffinityCookiePinsClientToOneUpstream(t *testing.T) {
 	t.Parallel()
 	var urls []string
 	instances := map[string]*httptest.Server{}

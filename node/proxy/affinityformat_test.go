@@ -15,7 +15,7 @@ func (fixedSecret) Open(*keyring.Snapshot, string, string) ([]byte, error) {
 	return []byte("0123456789abcdef0123456789abcdef"), nil
 }
 
-func TestAReleasedAffinityCookieOpens(t *testing.T) {
+func TestAffinityCookieInReleasedFormatStillDecrypts(t *testing.T) {
 	t.Parallel()
 	const sealed = "AHROx1qtWoCaX_lX2h42_bLFgRV5rUV3O2sgoyJ-uRFHj8wVT21E" // in the format of release 0.2
 	view := &state.View{Keyring: &keyring.Snapshot{}}

@@ -10,11 +10,11 @@ import (
 
 func afterAnswerMesh(t *testing.T) (*testMesh, *disk) {
 	d := &disk{}
-	return newTestMesh(t, options{routes: durableRoutes("after_answer", "refuse"), app: short, files: d.open,
+	return newTestMesh(t, options{routes: durableRoutes("after_answer", "refuse"), app: smallResponse, files: d.open,
 		wait: 200 * time.Millisecond}), d
 }
 
-func TestAfterAnswerRunsAheadOfTheDiskOnlyBriefly(t *testing.T) {
+func TestAfterAnswerModeToleratesOnlyBriefDiskStall(t *testing.T) {
 	t.Parallel()
 	mesh, d := afterAnswerMesh(t)
 	cookie := mesh.ana()
@@ -23,9 +23,9 @@ func TestAfterAnswerRunsAheadOfTheDiskOnlyBriefly(t *testing.T) {
 	release := d.stall()
 	defer release()
 	first := get()
-	if first.StatusCode != http.StatusOK || len(mesh.of(first)) == 0 {
+	if first.StatusCode != http.StatusOK || len(mesh.recordsOf(first)) == 0 {
 		t.Fatalf("while the disk stalls: response = %d %s with audit records %v, want 200 and a record",
-			first.StatusCode, first.body, mesh.of(first))
+			first.StatusCode, first.body, mesh.recordsOf(first))
 	}
 	mesh.eventually("requests are refused because the first record is overdue", func() bool { return get().code() == "not_recorded" })
 
@@ -33,7 +33,7 @@ func TestAfterAnswerRunsAheadOfTheDiskOnlyBriefly(t *testing.T) {
 	mesh.eventually("requests succeed again", func() bool { return get().StatusCode == http.StatusOK })
 }
 
-func TestAfterAnswerRefusesAfterAFailedWrite(t *testing.T) {
+func TestAfterAnswerModeRefusesAfterFailedWrite(t *testing.T) {
 	t.Parallel()
 	mesh, d := afterAnswerMesh(t)
 	cookie := mesh.ana()
@@ -48,7 +48,7 @@ func TestAfterAnswerRefusesAfterAFailedWrite(t *testing.T) {
 	}
 }
 
-func TestAfterAnswerIsNotForDenialsAndStreams(t *testing.T) {
+func TestAfterAnswerModeExcludesDenialsAndStreams(t *testing.T) {
 	t.Parallel()
 	mesh, d := afterAnswerMesh(t)
 	defer d.stall()()
@@ -62,5 +62,5 @@ func TestAfterAnswerIsNotForDenialsAndStreams(t *testing.T) {
 				name, res.StatusCode, res.body)
 		}
 	}
-	mesh.kind(audit.KindDecision, 2)
+	mesh.awaitRecords(audit.KindDecision, 2)
 }

@@ -28,7 +28,7 @@ func TestRequestAllocations(t *testing.T) {
 	for range 1000 {
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
-		if err := client.ask(client.conns[0], responses, 2); err != nil {
+		if err := client.sendRequests(client.conns[0], responses, 2); err != nil {
 			t.Fatal(err)
 		}
 		runtime.ReadMemStats(&after)

@@ -44,7 +44,7 @@ func byParts(method, host, uri string) map[string]string {
 
 // forwardAuth sends a forward-auth request with the descriptive headers in as. Headers in more override
 // them, and an empty value removes a header.
-func (mesh *testMesh) ask(as map[string]string, cookie *http.Cookie, more map[string]string) response {
+func (mesh *testMesh) forwardAuth(as map[string]string, cookie *http.Cookie, more map[string]string) response {
 	mesh.t.Helper()
 	r := mesh.request(http.MethodGet, "node-1.internal", "/oauth2/auth", cookie)
 	r.Header.Set("X-Forwarded-For", "203.0.113.9")
@@ -61,9 +61,9 @@ func (mesh *testMesh) ask(as map[string]string, cookie *http.Cookie, more map[st
 	return mesh.do(r)
 }
 
-func TestIngressAsksWhetherARequestMayPass(t *testing.T) {
+func TestForwardAuthAllowsOrDeniesDescribedRequest(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
 	ana := mesh.ana()
 	staff, _ := mesh.signInAs("okta/staff")
 	page := map[string]string{"Accept": "text/html"}
@@ -108,11 +108,11 @@ func TestIngressAsksWhetherARequestMayPass(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			if res := mesh.ask(byParts(tc.method, tc.host, tc.uri), tc.cookie, tc.more); res.StatusCode != tc.parts {
+			if res := mesh.forwardAuth(byParts(tc.method, tc.host, tc.uri), tc.cookie, tc.more); res.StatusCode != tc.parts {
 				t.Errorf("forward auth with X-Forwarded-* headers: status = %d, want %d: %s", res.StatusCode, tc.parts, res.body)
 			}
 
-			res := mesh.ask(byURL(tc.method, tc.host, tc.uri), tc.cookie, tc.more)
+			res := mesh.forwardAuth(byURL(tc.method, tc.host, tc.uri), tc.cookie, tc.more)
 			if res.StatusCode != tc.url {
 				t.Errorf("forward auth with X-Original-Url: status = %d, want %d: %s", res.StatusCode, tc.url, res.body)
 			}
@@ -128,9 +128,9 @@ func TestIngressAsksWhetherARequestMayPass(t *testing.T) {
 	}
 }
 
-func TestDescriptionsMustBeCompleteAndOfOneForm(t *testing.T) {
+func TestForwardAuthRejectsIncompleteOrMixedHeaders(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
 	ana := mesh.ana()
 	parts, url := byParts("GET", "open.example.com", "/"), byURL("GET", "open.example.com", "/")
 
@@ -158,22 +158,22 @@ func TestDescriptionsMustBeCompleteAndOfOneForm(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			if res := mesh.ask(tc.as, ana, tc.more); res.StatusCode != tc.want || res.Header.Get("Cookie") != "" {
+			if res := mesh.forwardAuth(tc.as, ana, tc.more); res.StatusCode != tc.want || res.Header.Get("Cookie") != "" {
 				t.Errorf("forward auth: status = %d, want %d without a Cookie header: %s", res.StatusCode, tc.want, res.body)
 			}
 		})
 	}
 }
 
-func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
+func TestForwardAuthReturnsHeadersForApplication(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
 	claimed := map[string]string{"X-Request-Id": "mine", "X-Forwarded-User": "eva@example.com", "X-Iapmesh-Jwt-Assertion": "forged",
 		"X_Iapmesh_Jwt_Assertion": "forged", "X-Rewrite-Url": "/admin", "Proxy-Authorization": "Basic YTpi", "X-Mine": "kept"}
 	cookie := map[string]string{"Cookie": "a=1; __Host-iapmesh_session=" + mesh.ana().Value + "; b=2"}
 	maps.Copy(cookie, claimed)
 
-	h := mesh.ask(byParts("GET", "billing.example.com", "/invoices?id=7"), nil, cookie).Header
+	h := mesh.forwardAuth(byParts("GET", "billing.example.com", "/invoices?id=7"), nil, cookie).Header
 	direct := mesh.get("billing.example.com", "/", mesh.ana()).echo(t).Headers
 	for _, name := range []string{"X-Forwarded-User", "X-Forwarded-Groups", "X-Acme-Subject", "Remote-Name"} {
 		if h.Get(name) == "" || h.Get(name) != direct.Get(name) {
@@ -198,7 +198,7 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 		t.Errorf("the forward-auth response has X-Mine = %q, want unrelated headers left out", got)
 	}
 
-	r := mesh.kind("decision", 1)[0]
+	r := mesh.awaitRecords("decision", 1)[0]
 	if r.Route != "billing" || r.Host != "billing.example.com" || r.Path != "/invoices" || r.Method != "GET" ||
 		r.SourceIP != "203.0.113.9" || r.Actor.Email != "ana@example.com" || r.Destination != "127.0.0.1" ||
 		r.RequestID == "mine" || r.RequestID != h.Get("X-Request-Id") {
@@ -209,14 +209,14 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 	for host, tc := range map[string]struct{ sent, want string }{
 		"billing.example.com": {"Bearer " + mesh.ana().Value, ""}, "open.example.com": {"Basic YTpi", "Basic YTpi"},
 	} {
-		res := mesh.ask(byParts("GET", host, "/"), nil, map[string]string{"Authorization": tc.sent})
+		res := mesh.forwardAuth(byParts("GET", host, "/"), nil, map[string]string{"Authorization": tc.sent})
 		if got := res.Header.Get("Authorization"); got != tc.want || res.StatusCode != http.StatusOK {
 			t.Errorf("forward auth for %s: status = %d with Authorization %q, want 200 with %q",
 				host, res.StatusCode, got, tc.want)
 		}
 	}
 
-	h = mesh.ask(byParts("GET", "logs.example.com", "/"), nil, map[string]string{"X-Debug": "1", "X_Scope_OrgID": "hr"}).Header
+	h = mesh.forwardAuth(byParts("GET", "logs.example.com", "/"), nil, map[string]string{"X-Debug": "1", "X_Scope_OrgID": "hr"}).Header
 	for name, want := range map[string]string{"X-Scope-Orgid": "finance", "X-Debug": "", "X_scope_orgid": ""} {
 		if got := h[name]; len(got) != 1 || got[0] != want {
 			t.Errorf("header %s from the route's request_headers = %q, want %q", name, got, want)
@@ -224,7 +224,7 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 	}
 
 	// Forged identity headers are cleared for anonymous requests too.
-	h = mesh.ask(byParts("GET", "open.example.com", "/"), nil, claimed).Header
+	h = mesh.forwardAuth(byParts("GET", "open.example.com", "/"), nil, claimed).Header
 	if got, sent := h["X-Iapmesh-Jwt-Assertion"]; !sent || got[0] != "" {
 		t.Errorf("assertion header for an anonymous request = %q, want it present and empty", got)
 	}
@@ -232,12 +232,12 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 
 // A forward-auth request from any address but an ingress's is treated as an ordinary request. That includes
 // trusted load balancers, because they forward whatever users send.
-func TestOnlyIngressesMayAsk(t *testing.T) {
+func TestForwardAuthIsOnlyForConfiguredIngresses(t *testing.T) {
 	t.Parallel()
 	for name, o := range map[string]options{
 		"no ingress":      {},
-		"another address": {asking: "10.0.0.0/8"},
-		"a load balancer": {asking: "10.0.0.0/8", trusted: "127.0.0.0/8"},
+		"another address": {ingresses: "10.0.0.0/8"},
+		"a load balancer": {ingresses: "10.0.0.0/8", trusted: "127.0.0.0/8"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -253,7 +253,7 @@ func TestOnlyIngressesMayAsk(t *testing.T) {
 				t.Errorf("the application saw %+v and the client got the headers %v, want an ordinary proxied request without X-Original-Url, and no assertion for the client",
 					saw, res.Header)
 			}
-			if res := mesh.ask(byURL("GET", "billing.example.com", "/"), mesh.ana(), nil); res.StatusCode != 404 {
+			if res := mesh.forwardAuth(byURL("GET", "billing.example.com", "/"), mesh.ana(), nil); res.StatusCode != 404 {
 				t.Errorf("forward-auth request to the node's own host name: status = %d, want 404", res.StatusCode)
 			}
 		})
@@ -262,21 +262,21 @@ func TestOnlyIngressesMayAsk(t *testing.T) {
 
 func TestRouteWithoutUpstreamServesOnlyIngresses(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "10.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "10.0.0.0/8"})
 	if res := mesh.get("wiki.example.com", "/public/x", mesh.ana()); res.code() != "not_found" {
 		t.Errorf("direct request to a route without upstreams = %d %s, want the code \"not_found\"",
 			res.StatusCode, res.code())
 	}
 }
 
-func TestIngressGetsNoYesWithoutARecordOrByAnOldView(t *testing.T) {
+func TestForwardAuthFailsOnStaleViewOrAuditFailure(t *testing.T) {
 	t.Parallel()
 	disk := &disk{}
 	var age atomic.Int64
-	mesh := newTestMesh(t, options{asking: "127.0.0.0/8", files: disk.open,
+	mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8", files: disk.open,
 		routes: strings.Replace(routesYAML, "hosts: [billing", "max_staleness: 5s\nhosts: [billing", 1),
 		age:    func() (time.Duration, bool) { return time.Duration(age.Load()), true }})
-	asks := func() response { return mesh.ask(byParts("GET", "billing.example.com", "/"), mesh.ana(), nil) }
+	asks := func() response { return mesh.forwardAuth(byParts("GET", "billing.example.com", "/"), mesh.ana(), nil) }
 
 	if res := asks(); res.StatusCode != http.StatusOK {
 		t.Fatalf("forward auth with a fresh view = %d %s, want 200", res.StatusCode, res.body)
@@ -296,7 +296,7 @@ func TestIngressGetsNoYesWithoutARecordOrByAnOldView(t *testing.T) {
 	}
 }
 
-func TestIngressGetsARenewedTokenThatOneCookieHolds(t *testing.T) {
+func TestForwardAuthRenewsTokenOnlyIfOneCookieFits(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		groups int // the number of the user's groups besides finance
@@ -304,7 +304,7 @@ func TestIngressGetsARenewedTokenThatOneCookieHolds(t *testing.T) {
 	}{"few groups": {0, true}, "many groups": {150, false}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			mesh := newTestMesh(t, options{asking: "127.0.0.0/8"})
+			mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8"})
 			groups := []string{"okta/finance"}
 			for i := range tc.groups {
 				groups = append(groups, fmt.Sprintf("okta/%032d", i))
@@ -316,7 +316,7 @@ func TestIngressGetsARenewedTokenThatOneCookieHolds(t *testing.T) {
 				sent[i] = c.Name + "=" + c.Value
 			}
 
-			res := mesh.ask(byURL("GET", "billing.example.com", "/"), nil, map[string]string{"Cookie": strings.Join(sent, "; ")})
+			res := mesh.forwardAuth(byURL("GET", "billing.example.com", "/"), nil, map[string]string{"Cookie": strings.Join(sent, "; ")})
 			if got := res.Header["Set-Cookie"]; res.StatusCode != http.StatusOK || (len(got) == 1) != tc.want || len(got) > 1 {
 				t.Errorf("forward auth returned %d with %d cookies, want 200 with a single renewed cookie = %v",
 					res.StatusCode, len(got), tc.want)
@@ -325,9 +325,9 @@ func TestIngressGetsARenewedTokenThatOneCookieHolds(t *testing.T) {
 	}
 }
 
-func TestAnIngressMayCallAWebSocketWSS(t *testing.T) {
+func TestForwardAuthAcceptsWSSScheme(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
 	parts, url := byParts("GET", "billing.example.com", "/ws"), byURL("GET", "billing.example.com", "/ws")
 
 	for name, tc := range map[string]struct {
@@ -339,7 +339,7 @@ func TestAnIngressMayCallAWebSocketWSS(t *testing.T) {
 		"in a URL":        {url, map[string]string{"X-Original-Url": "WSS://billing.example.com/ws"}, 200},
 		"of another site": {parts, map[string]string{"X-Forwarded-Proto": "wss", "Origin": "https://evil.example"}, 403},
 	} {
-		res := mesh.ask(tc.as, mesh.ana(), tc.more)
+		res := mesh.forwardAuth(tc.as, mesh.ana(), tc.more)
 		if res.StatusCode != tc.want || tc.want == 200 && res.Header.Get("X-Forwarded-Proto") != "https" {
 			t.Errorf("%s: status = %d, want %d, and X-Forwarded-Proto: https if allowed; headers: %v",
 				name, res.StatusCode, tc.want, res.Header)

@@ -21,7 +21,7 @@ func TestAssertionHeadersAreStrippedOnlyForTheirApplication(t *testing.T) {
 	} {
 		routes.WriteString("---\n{kind: Route, allow: [{anyone: true}], " + fields + "}\n")
 	}
-	mesh := newFarMesh(t, options{routes: routes.String(), asking: "127.0.0.0/8"}, "us")
+	mesh := newFarMesh(t, options{routes: routes.String(), ingresses: "127.0.0.0/8"}, "us")
 	sent := map[string]string{"Authorization": "Basic YTpi", "X-Claim": "a", "X-App": "b", "X_app": "c", "X-Wiki": "d"}
 
 	for _, host := range []string{"app", "near", "far"} {
@@ -39,7 +39,7 @@ func TestAssertionHeadersAreStrippedOnlyForTheirApplication(t *testing.T) {
 	}
 
 	for _, host := range []string{"wiki", "logs"} {
-		got := mesh.ask(byParts(http.MethodGet, host+".example.com", "/"), nil, sent).Header
+		got := mesh.forwardAuth(byParts(http.MethodGet, host+".example.com", "/"), nil, sent).Header
 		for name := range sent {
 			removed := len(got[name]) > 0 && got.Get(name) == ""
 			if want := name == "X-Claim" || name == "X-Wiki" && host == "wiki"; removed != want {

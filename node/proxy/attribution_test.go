@@ -30,15 +30,15 @@ func TestRevokedSessionIsAttributedForEveryKindOfClient(t *testing.T) {
 			withHeader("/", "Authorization", "Bearer "+cookie.Value)(mesh, nil)
 		},
 		"nginx": func(mesh *testMesh, cookie *http.Cookie) {
-			mesh.ask(byURL(http.MethodGet, host, "/"), cookie, map[string]string{"Accept": browser})
+			mesh.forwardAuth(byURL(http.MethodGet, host, "/"), cookie, map[string]string{"Accept": browser})
 		},
 		"Traefik": func(mesh *testMesh, cookie *http.Cookie) {
-			mesh.ask(byParts(http.MethodGet, host, "/"), cookie, map[string]string{"Accept": browser})
+			mesh.forwardAuth(byParts(http.MethodGet, host, "/"), cookie, map[string]string{"Accept": browser})
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
+			mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
 			cookie, id := mesh.signInAs("okta/finance")
 			mesh.revoke(id)
 

@@ -14,30 +14,30 @@ import (
 )
 
 // batchCountingListener counts the writes on its connections that contain more than one TLS record.
-type watched struct {
+type batchCountingListener struct {
 	net.Listener
-	several atomic.Int64
+	batchedWrites atomic.Int64
 }
 
-func (l *watched) Accept() (net.Conn, error) {
+func (l *batchCountingListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
-	return watchedConn{c, l}, err
+	return batchCountingConn{c, l}, err
 }
 
-type watchedConn struct {
+type batchCountingConn struct {
 	net.Conn
-	l *watched
+	l *batchCountingListener
 }
 
-func (c watchedConn) Write(b []byte) (int, error) {
+func (c batchCountingConn) Write(b []byte) (int, error) {
 	const data, header = 23, 5 // RFC 8446 §5.1
 	if len(b) > header && b[0] == data && len(b) > header+int(binary.BigEndian.Uint16(b[3:])) {
-		c.l.several.Add(1)
+		c.l.batchedWrites.Add(1)
 	}
 	return c.Conn.Write(b)
 }
 
-func TestHTTP2AnswersAreSentTogether(t *testing.T) {
+func TestHTTP2ResponsesAreBatchedIntoOneWrite(t *testing.T) {
 	t.Parallel()
 	text := func(n int) string { return strings.Repeat(strconv.Itoa(n)+" ", n) }
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -49,7 +49,7 @@ func TestHTTP2AnswersAreSentTogether(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	writes := &watched{Listener: l}
+	writes := &batchCountingListener{Listener: l}
 	stop := mesh.serveOn(t, writes)
 	client := &http.Transport{ForceAttemptHTTP2: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}
 
@@ -75,7 +75,7 @@ func TestHTTP2AnswersAreSentTogether(t *testing.T) {
 			users.Go(func() { get(i * i * i) })
 		}
 		users.Wait()
-		return writes.several.Load() > 0 || t.Failed()
+		return writes.batchedWrites.Load() > 0 || t.Failed()
 	})
 
 	client.CloseIdleConnections()

@@ -24,7 +24,7 @@ import (
 const connections = 32
 
 // smallResponse is an application that responds with 64 bytes.
-var short = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+var smallResponse = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 	w.Header().Set("Content-Length", "64")
 	_, _ = io.WriteString(w, strings.Repeat("x", 64))
 })
@@ -40,7 +40,7 @@ var short = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 // a plain proxy alone is plain minus direct. The added/proxy metric is relative to that cost, because
 // machine load slows both down alike.
 func BenchmarkProxied(b *testing.B) {
-	mesh := newTestMesh(b, options{plain: true, app: short})
+	mesh := newTestMesh(b, options{plain: true, app: smallResponse})
 	cookie := mesh.ana()
 	target := &url.URL{Scheme: "http", Host: mesh.app.Listener.Addr().String()}
 	plain := httptest.NewServer(&httputil.ReverseProxy{
@@ -52,10 +52,10 @@ func BenchmarkProxied(b *testing.B) {
 
 	head := "Host: billing.example.com\r\nUser-Agent: bench\r\nAccept: */*\r\nAccept-Language: en\r\nCookie: " +
 		cookie.String() + "\r\n\r\n"
-	sides := map[string]*side{
-		"direct": dialSide(b, target.Host, connections, head),
-		"plain":  dialSide(b, plain.Listener.Addr().String(), connections, head),
-		"ours":   dialSide(b, mesh.server.Listener.Addr().String(), connections, head),
+	sides := map[string]*benchClient{
+		"direct": dialBenchClient(b, target.Host, connections, head),
+		"plain":  dialBenchClient(b, plain.Listener.Addr().String(), connections, head),
+		"ours":   dialBenchClient(b, mesh.server.Listener.Addr().String(), connections, head),
 	}
 
 	median := takeTurns(b, sides, "direct", "plain", "ours")
@@ -70,16 +70,16 @@ func BenchmarkProxied(b *testing.B) {
 // requests from services. It uses the method of BenchmarkProxied.
 func BenchmarkTokens(b *testing.B) {
 	const host = "shop.example.com"
-	s := newServices(b, options{plain: true, app: short})
+	s := newServiceFixture(b, options{plain: true, app: smallResponse})
 	user := s.ana()
 
-	sides := map[string]*side{}
+	sides := map[string]*benchClient{}
 	for name, credential := range map[string]string{
 		"cookie": "Cookie: " + user.String(), "token": "Authorization: Bearer " + user.Value,
-		"password": "Authorization: " + basic(user.Value), "key": "Authorization: Bearer " + s.signed(host, s.now),
-		"platform": "Authorization: Bearer " + s.issued(host, "shop"),
+		"password": "Authorization: " + basic(user.Value), "key": "Authorization: Bearer " + s.keyToken(host, s.now),
+		"platform": "Authorization: Bearer " + s.platformToken(host, "shop"),
 	} {
-		sides[name] = dialSide(b, s.server.Listener.Addr().String(), connections, "Host: "+host+
+		sides[name] = dialBenchClient(b, s.server.Listener.Addr().String(), connections, "Host: "+host+
 			"\r\nUser-Agent: bench\r\nAccept: */*\r\nAccept-Language: en\r\n"+credential+"\r\n\r\n")
 	}
 
@@ -94,13 +94,13 @@ func BenchmarkTokens(b *testing.B) {
 // using the method of BenchmarkProxied. It reports the CPU time of both nodes together, and the latency
 // over a single connection.
 func BenchmarkAnotherRegion(b *testing.B) {
-	mesh := newFarMesh(b, options{plain: true, app: short, routes: farRoutesYAML + strings.NewReplacer("billing", "here",
+	mesh := newFarMesh(b, options{plain: true, app: smallResponse, routes: farRoutesYAML + strings.NewReplacer("billing", "here",
 		", region: us-east", "").Replace(farRoutesYAML[:strings.LastIndex(farRoutesYAML, "---")])}, "us")
-	sides, alone := map[string]*side{}, map[string]*side{}
+	sides, alone := map[string]*benchClient{}, map[string]*benchClient{}
 	for name, host := range map[string]string{"here": "here.example.com", "there": "billing.example.com"} {
 		head := "Host: " + host + "\r\nUser-Agent: bench\r\nAccept: */*\r\nCookie: " + mesh.ana().String() + "\r\n\r\n"
-		sides[name] = dialSide(b, mesh.server.Listener.Addr().String(), connections, head)
-		alone[name] = dialSide(b, mesh.server.Listener.Addr().String(), 1, head)
+		sides[name] = dialBenchClient(b, mesh.server.Listener.Addr().String(), connections, head)
+		alone[name] = dialBenchClient(b, mesh.server.Listener.Addr().String(), 1, head)
 	}
 
 	median := takeTurns(b, sides, "here", "there")
@@ -131,9 +131,9 @@ func BenchmarkTracing(b *testing.B) {
 	}))
 	b.Cleanup(collector.Close)
 
-	sides := map[string]*side{}
+	sides := map[string]*benchClient{}
 	for name, ratio := range map[string]float64{"off": -1, "unsampled": 0, "sampled": 1} {
-		o := options{plain: true, app: short}
+		o := options{plain: true, app: smallResponse}
 		if ratio >= 0 {
 			o.tracer = tracing.New(tracing.Config{OTLP: collector.URL, SampleRatio: ratio}, tracing.Node{})
 		}
@@ -141,7 +141,7 @@ func BenchmarkTracing(b *testing.B) {
 		if o.tracer != nil {
 			mesh.run(o.tracer.Run)
 		}
-		sides[name] = dialSide(b, mesh.server.Listener.Addr().String(), connections, "Host: billing.example.com"+
+		sides[name] = dialBenchClient(b, mesh.server.Listener.Addr().String(), connections, "Host: billing.example.com"+
 			"\r\nUser-Agent: bench\r\nAccept: */*\r\nCookie: "+mesh.ana().String()+"\r\n\r\n")
 	}
 
@@ -169,16 +169,16 @@ func BenchmarkOneAtATime(b *testing.B) {
 }
 
 // dialOneAtATime starts a proxy and opens one connection of a signed-in user.
-func dialOneAtATime(t testing.TB) *side {
+func dialOneAtATime(t testing.TB) *benchClient {
 	t.Helper()
-	mesh := newTestMesh(t, options{plain: true, app: short})
-	return dialSide(t, mesh.server.Listener.Addr().String(), 1, "Host: billing.example.com\r\nUser-Agent: bench"+
+	mesh := newTestMesh(t, options{plain: true, app: smallResponse})
+	return dialBenchClient(t, mesh.server.Listener.Addr().String(), 1, "Host: billing.example.com\r\nUser-Agent: bench"+
 		"\r\nAccept: */*\r\nCookie: "+mesh.ana().String()+"\r\n\r\n")
 }
 
 // takeTurns lets the clients send requests in turn for ten rounds. It returns a function that gives a
 // client's median CPU time per request, in microseconds.
-func takeTurns(b *testing.B, sides map[string]*side, names ...string) (median func(name string) float64) {
+func takeTurns(b *testing.B, sides map[string]*benchClient, names ...string) (median func(name string) float64) {
 	b.Helper()
 	const rounds = 10
 	perRound := max(b.N, 2000)
@@ -190,9 +190,9 @@ func takeTurns(b *testing.B, sides map[string]*side, names ...string) (median fu
 	b.ResetTimer()
 	for range rounds {
 		for _, name := range names {
-			before := cpu(b)
+			before := cpuTime(b)
 			sides[name].round(b, name, perRound)
-			spent[name] = append(spent[name], float64((cpu(b)-before).Nanoseconds())/1000/float64(perRound))
+			spent[name] = append(spent[name], float64((cpuTime(b)-before).Nanoseconds())/1000/float64(perRound))
 		}
 	}
 	b.StopTimer()
@@ -203,14 +203,14 @@ func takeTurns(b *testing.B, sides map[string]*side, names ...string) (median fu
 	}
 }
 
-type side struct {
+type benchClient struct {
 	conns   []net.Conn
 	request []byte
 }
 
-func dialSide(b testing.TB, address string, n int, head string) *side {
+func dialBenchClient(b testing.TB, address string, n int, head string) *benchClient {
 	b.Helper()
-	s := &side{request: []byte("GET /x HTTP/1.1\r\n" + head)}
+	s := &benchClient{request: []byte("GET /x HTTP/1.1\r\n" + head)}
 	for range n {
 		c, err := (&net.Dialer{}).DialContext(b.Context(), "tcp", address)
 		if err != nil {
@@ -222,7 +222,7 @@ func dialSide(b testing.TB, address string, n int, head string) *side {
 	return s
 }
 
-func (s *side) round(b *testing.B, name string, n int) {
+func (s *benchClient) round(b *testing.B, name string, n int) {
 	var wg sync.WaitGroup
 	errs := make(chan error, len(s.conns))
 	for i, c := range s.conns {
@@ -230,7 +230,7 @@ func (s *side) round(b *testing.B, name string, n int) {
 		if i < n%len(s.conns) {
 			share++
 		}
-		wg.Go(func() { errs <- s.ask(c, bufio.NewReader(c), share) })
+		wg.Go(func() { errs <- s.sendRequests(c, bufio.NewReader(c), share) })
 	}
 	wg.Wait()
 
@@ -243,7 +243,7 @@ func (s *side) round(b *testing.B, name string, n int) {
 
 // sendRequests sends n requests as cheaply as possible. It checks only the status line, and then skips to
 // the end of each response.
-func (s *side) ask(c net.Conn, r *bufio.Reader, n int) error {
+func (s *benchClient) sendRequests(c net.Conn, r *bufio.Reader, n int) error {
 	for range n {
 		if _, err := c.Write(s.request); err != nil {
 			return err
@@ -267,7 +267,7 @@ func (s *side) ask(c net.Conn, r *bufio.Reader, n int) error {
 	return nil
 }
 
-func cpu(b *testing.B) time.Duration {
+func cpuTime(b *testing.B) time.Duration {
 	b.Helper()
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {

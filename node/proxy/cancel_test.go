@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 )
 
-func TestACancelRequestFindsTheProxyOfItsConnection(t *testing.T) {
+func TestPostgresCancelRequestReachesProxyThatHoldsConnection(t *testing.T) {
 	t.Parallel()
 	const key, ready = "\x00\x00\x00\x07seal", "Z\x00\x00\x00\x05I"
 	const execute, sync = "E\x00\x00\x00\x09\x00\x00\x00\x00\x00", "S\x00\x00\x00\x04"

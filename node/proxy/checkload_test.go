@@ -69,7 +69,7 @@ func TestHealthyApplicationIsRarelyChecked(t *testing.T) {
 	}
 }
 
-func TestBrokenResponseDoesNotWakeAllRoutesOfAnIngress(t *testing.T) {
+func TestBrokenResponseDoesNotTriggerChecksOfAllRoutes(t *testing.T) {
 	t.Parallel()
 	const count = 100
 	var routes string

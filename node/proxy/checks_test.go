@@ -50,14 +50,14 @@ func (mesh *testMesh) awaitFailing(route, text string) {
 	})
 }
 
-func answering(p *proxy.Proxy) (routes []string) {
+func healthyRoutes(p *proxy.Proxy) (routes []string) {
 	for route := range p.AnsweringUpstreams {
 		routes = append(routes, route)
 	}
 	return routes
 }
 
-func TestHTTPHealthBelongsToAddressAndHost(t *testing.T) {
+func TestHTTPHealthIsTrackedPerRouteHostAndPath(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ routes, deadHost, deadPath, text string }{
 		"another route": {appRoute("bad", "") + appRoute("good", ""), "bad.example.com", "/", "503"},
@@ -80,7 +80,7 @@ func TestHTTPHealthBelongsToAddressAndHost(t *testing.T) {
 			mesh.awaitFailing("bad", tc.text)
 
 			mesh.get("good.example.com", "/", nil)
-			if len(mesh.proxy.FailingUpstreams()) != 1 || slices.Contains(answering(mesh.proxy), "bad") {
+			if len(mesh.proxy.FailingUpstreams()) != 1 || slices.Contains(healthyRoutes(mesh.proxy), "bad") {
 				t.Error("a successful response for the good application cleared the bad route's failure, want it kept")
 			}
 
@@ -125,7 +125,7 @@ func refusesForwarding(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func TestActiveCheckFindings(t *testing.T) {
+func TestActiveCheckDetectsMisconfiguredApplications(t *testing.T) {
 	t.Parallel()
 	const loop, internal = "redirect loop", "internal address"
 	rootTo := func(location string) http.HandlerFunc { return redirectsBy(map[string]string{"/": location}) }
@@ -208,7 +208,7 @@ func TestActiveCheckFindings(t *testing.T) {
 	}
 }
 
-func TestUsersRevealAMisconfiguredApplication(t *testing.T) {
+func TestUserTrafficTriggersMisconfigurationWarning(t *testing.T) {
 	t.Parallel()
 	for want, app := range map[string]http.HandlerFunc{
 		"misconfigured: it has a redirect loop": redirectsBy(map[string]string{"/": "/a", "/a": "/"}),
@@ -223,7 +223,7 @@ func TestUsersRevealAMisconfiguredApplication(t *testing.T) {
 	}
 }
 
-func TestRedirectLoopBehindSignInCountsOnlyIfUsersMeetIt(t *testing.T) {
+func TestRedirectLoopWarnsOnlyIfSignedInUsersHitIt(t *testing.T) {
 	t.Parallel()
 	for _, fields := range []string{"", "health: /healthz"} {
 		var broken atomic.Bool
@@ -245,7 +245,7 @@ func TestRedirectLoopBehindSignInCountsOnlyIfUsersMeetIt(t *testing.T) {
 				t.Fatalf("doctor's anonymous check: got error %v, want Inconclusive", err)
 			}
 			mesh.eventually("the health check has passed", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
-			if len(answering(mesh.proxy)) != 1 {
+			if len(healthyRoutes(mesh.proxy)) != 1 {
 				t.Error("the working application does not count as healthy, want it healthy")
 			}
 		}
@@ -267,7 +267,7 @@ func TestRedirectLoopBehindSignInCountsOnlyIfUsersMeetIt(t *testing.T) {
 	}
 }
 
-func TestApplicationThatPassesHeadersOnIsNoLoadBalancer(t *testing.T) {
+func TestRequestsWithHopsHeaderAreNotUntrustedForwarders(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: appRoute("app", "")})
 
@@ -343,7 +343,7 @@ func TestActiveCheckLooksLikeAnAnonymousRequest(t *testing.T) {
 	}
 }
 
-func TestHealthPathThatPassedBeforeEjectsNothing(t *testing.T) {
+func TestHealthPathPassingWithoutForwardingHeadersKeepsUpstream(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		app     http.HandlerFunc
@@ -386,7 +386,7 @@ func TestHealthPathThatPassedBeforeEjectsNothing(t *testing.T) {
 	}
 }
 
-func TestChecksSendThePortOfUsers(t *testing.T) {
+func TestHealthChecksUseSameHostPortAsUsers(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ fields, users, accepted string }{
 		"first page":                {"", "app.example.com:18443", "app.example.com:18443"},
@@ -427,7 +427,7 @@ func TestRefusalsAreNeitherHealthyNorFailing(t *testing.T) {
 	status.Store(http.StatusBadRequest)
 	mesh.get("app.example.com", "/", nil)
 	mesh.eventually("a check that passes", checked)
-	if len(answering(mesh.proxy)) > 0 {
+	if len(healthyRoutes(mesh.proxy)) > 0 {
 		t.Error("an application that responds only with 400 counts as healthy, want it not to")
 	}
 
@@ -439,7 +439,7 @@ func TestRefusalsAreNeitherHealthyNorFailing(t *testing.T) {
 
 	status.Store(http.StatusOK)
 	mesh.get("app.example.com", "/", nil)
-	if len(answering(mesh.proxy)) != 1 {
+	if len(healthyRoutes(mesh.proxy)) != 1 {
 		t.Error("the application does not count as healthy after serving a user, want it healthy")
 	}
 }
@@ -468,7 +468,7 @@ func FuzzRedirect(f *testing.F) {
 	})
 }
 
-func TestFailingLoginMakesItsUpstreamFail(t *testing.T) {
+func TestFailedUpstreamLoginMarksRouteUnhealthyWithoutEjecting(t *testing.T) {
 	t.Parallel()
 	mesh := newCheckedMesh(t, loginRoute("mcp: {}")+"health: /healthz\n", func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != "/healthz" {
@@ -476,13 +476,13 @@ func TestFailingLoginMakesItsUpstreamFail(t *testing.T) {
 		}
 	})
 	mesh.storeSecret("token", "Bearer old")
-	if !mesh.proxy.CheckHealthOnce(t.Context(), "prod") || len(answering(mesh.proxy)) != 1 {
+	if !mesh.proxy.CheckHealthOnce(t.Context(), "prod") || len(healthyRoutes(mesh.proxy)) != 1 {
 		t.Fatal("the upstream does not count as healthy before the login, want it healthy")
 	}
 
 	mesh.logInAsDoctor()
 
-	if !mesh.proxy.CheckHealthOnce(t.Context(), "prod") || len(answering(mesh.proxy)) != 0 {
+	if !mesh.proxy.CheckHealthOnce(t.Context(), "prod") || len(healthyRoutes(mesh.proxy)) != 0 {
 		t.Error("after a failed login, want the upstream kept in load balancing but not counted as healthy")
 	}
 }

@@ -22,7 +22,7 @@ import (
 
 // endRelayedConnection checks that both nodes list the only open connection, and ends it as a control node
 // would. It returns the connection as listed by the node in the server's region.
-func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
+func (mesh *farMesh) endRelayedConnection(reason string) *iapmeshv1.Connection {
 	t := mesh.t
 	t.Helper()
 	near, far := mesh.near.Connections(nil), mesh.far[0].Connections(nil)
@@ -60,11 +60,11 @@ func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
 }
 
 // awaitEndRecorded waits until both nodes have an outcome record with the administrator and the reason.
-func (mesh *farMesh) bothRecord(id, reason string) {
+func (mesh *farMesh) awaitEndRecorded(id, reason string) {
 	mesh.t.Helper()
 	for _, region := range []string{"eu-west", "us-east"} {
 		mesh.eventually(region+" records why", func() bool {
-			return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
+			return slices.ContainsFunc(mesh.awaitRecords(audit.KindOutcome, 0), func(r audit.Record) bool {
 				return r.RequestID == id && r.Region == region && r.Reason == "ended by admin/eve: "+reason
 			})
 		})
@@ -74,7 +74,7 @@ func (mesh *farMesh) bothRecord(id, reason string) {
 	}
 }
 
-func TestEachSchemeIsListedAndEnded(t *testing.T) {
+func TestConnectionsOfEverySchemeCanBeListedAndEnded(t *testing.T) {
 	t.Parallel()
 	routes := map[string]string{
 		scheme.TCP: withoutGateway(gatewayYAML) + `upstreams: [{url: "tcp://127.0.0.1:TCP", region: us-east}]`,
@@ -109,7 +109,7 @@ func TestEachSchemeIsListedAndEnded(t *testing.T) {
 			}
 			readTunnel(t, ws, "\n")
 
-			c := two.endsRelayed(reason)
+			c := two.endRelayedConnection(reason)
 			if c.Protocol != s.Name || c.Account != account || c.Server != "127.0.0.1:"+mesh.port || c.Route != "db" {
 				t.Errorf("listed connection = %v, want this scheme's protocol and account, the test server and the route db", c)
 			}
@@ -122,12 +122,12 @@ func TestEachSchemeIsListedAndEnded(t *testing.T) {
 			}
 
 			_ = ws.CloseNow()
-			two.bothRecord(c.Id, reason)
+			two.awaitEndRecorded(c.Id, reason)
 		})
 	}
 }
 
-func TestEndReportsAStatementLeftRunning(t *testing.T) {
+func TestEndConnectionReportsStatementLeftRunning(t *testing.T) {
 	t.Parallel()
 	two := newFarMesh(t, options{}, "us")
 	two.far[0].SetGateway(scheme.Postgres, func(s *gateway.Stream) error {
@@ -154,7 +154,7 @@ func TestEndReportsAStatementLeftRunning(t *testing.T) {
 		t.Errorf("EndNodeConnection = %v, want found but not closed cleanly", resp)
 	}
 	two.eventually("the outcome record says that the statement may still run", func() bool {
-		return slices.ContainsFunc(two.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
+		return slices.ContainsFunc(two.awaitRecords(audit.KindOutcome, 0), func(r audit.Record) bool {
 			return r.Reason == "ended by eve: why; its statement was not cancelled, and may still run"
 		})
 	})
@@ -162,7 +162,7 @@ func TestEndReportsAStatementLeftRunning(t *testing.T) {
 
 func TestConnectionsToPodsAreListedAndEnded(t *testing.T) {
 	t.Parallel()
-	mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching)})
+	mesh := newClusterMesh(t, options{app: http.HandlerFunc(upgradingCluster)})
 	for _, tc := range []struct{ upgrade, path, protocol, server string }{
 		{"websocket", podsPath + "/web/exec?command=sh", "exec", "/web"},
 		{"websocket", podsPath + "/web/attach", "attach", "/web"},
@@ -171,7 +171,7 @@ func TestConnectionsToPodsAreListedAndEnded(t *testing.T) {
 		{"websocket", "/apis/vm.example.com/v1/namespaces/a/machines/b/console", "kubernetes", "a/b"},
 	} {
 		res := mesh.upgrade(tc.upgrade, tc.path, "okta/sre")
-		c := mesh.endsRelayed("it is late")
+		c := mesh.endRelayedConnection("it is late")
 		got, _ := io.ReadAll(res.Body)
 		res.Body.Close()
 		if c.Protocol != tc.protocol || !strings.HasSuffix(c.Server, tc.server) ||
@@ -179,11 +179,11 @@ func TestConnectionsToPodsAreListedAndEnded(t *testing.T) {
 			t.Errorf("case %+v: listed connection = %v and the client read %q, want the case's protocol and server, and the reason only over WebSocket",
 				tc, c, got)
 		}
-		mesh.bothRecord(c.Id, "it is late")
+		mesh.awaitEndRecorded(c.Id, "it is late")
 	}
 }
 
-func TestWhichStreamsOverHTTPAreConnections(t *testing.T) {
+func TestOnlyKubernetesExecCountsAsHTTPConnection(t *testing.T) {
 	t.Parallel()
 	// For each kind of route: the number of connections listed for a WebSocket to a pod's exec endpoint, and
 	// for one that watches pods.
@@ -195,7 +195,7 @@ func TestWhichStreamsOverHTTPAreConnections(t *testing.T) {
 				name)
 		}
 		for i, path := range []string{podsPath + "/web/exec", podsPath + "?watch=1"} {
-			mesh := newTestMesh(t, options{routes: routeWith(field), app: http.HandlerFunc(switching)})
+			mesh := newTestMesh(t, options{routes: routeWith(field), app: http.HandlerFunc(upgradingCluster)})
 			cookie, _ := mesh.signInAs("okta/eng")
 
 			r := mesh.request(http.MethodGet, "tools.example.com", path, nil)
@@ -217,7 +217,7 @@ func TestWhichStreamsOverHTTPAreConnections(t *testing.T) {
 	}
 }
 
-func TestKubectlWithATerminalIsWarnedOnce(t *testing.T) {
+func TestKubectlTerminalGetsOneAccessExpiryWarning(t *testing.T) {
 	t.Parallel()
 	mesh := newClusterMesh(t, options{routes: "assertion: {groups: all}\n" + rootYAML,
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -17,7 +17,7 @@ func basic(password string) string {
 
 // A token of the mesh in an Authorization or Proxy-Authorization header authenticates the user. Any other
 // Authorization value is passed on to the application.
-func TestProgramsSendTheirTokenInAHeader(t *testing.T) {
+func TestMeshTokenInAuthorizationHeaderAuthenticates(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	mint := func(host string, age time.Duration) (string, string) {
@@ -110,7 +110,7 @@ func TestProgramsSendTheirTokenInAHeader(t *testing.T) {
 
 // A browser that has cached a Basic password sends it with requests from any site, so it needs the same
 // cross-origin protection as a cookie.
-func TestNoOtherPageUsesAPassword(t *testing.T) {
+func TestBasicAuthTokenIsRejectedCrossOrigin(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	token := mesh.ana().Value
@@ -149,9 +149,9 @@ func TestNoOtherPageUsesAPassword(t *testing.T) {
 
 // Programs send a password only after a Basic challenge. Browsers must not get that challenge, because they
 // would show a password prompt.
-func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
+func TestBasicChallengeIsSentOnlyToNonBrowsers(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8"})
 	expired, _, err := session.NewMinter(mesh.keys, func() time.Time { return time.Now().Add(-3 * time.Hour) }).
 		Mint(mesh.views.Load(), session.Grant{Identity: identity.Identity{Subject: "okta/00u1"}})
 	if err != nil {
@@ -183,7 +183,7 @@ func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
 			}
 
 			for from, res := range map[string]response{
-				"node": mesh.do(r), "ingress": mesh.ask(byParts("POST", "billing.example.com", "/"), nil, tc.header),
+				"node": mesh.do(r), "ingress": mesh.forwardAuth(byParts("POST", "billing.example.com", "/"), nil, tc.header),
 			} {
 				var schemes []string
 				for _, line := range res.Header["Www-Authenticate"] {
@@ -206,7 +206,7 @@ func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
 	}
 }
 
-func TestGitShowsItsUserWhyItIsRefused(t *testing.T) {
+func TestGitClientGetsPlainTextRefusal(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	r := mesh.request(http.MethodGet, "billing.example.com", "/shop.git/info/refs?service=git-upload-pack", nil)
@@ -218,7 +218,7 @@ func TestGitShowsItsUserWhyItIsRefused(t *testing.T) {
 	}
 }
 
-func TestATokenInProxyAuthorizationReachesAnotherRegion(t *testing.T) {
+func TestProxyAuthorizationTokenWorksAcrossRegions(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	const host = "billing.example.com"

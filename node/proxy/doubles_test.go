@@ -128,31 +128,31 @@ func (s *auditLog) Gap(route, reason string) {
 	s.gaps = append(s.gaps, route+" "+reason)
 }
 
-func (s *auditLog) full(err error) {
+func (s *auditLog) rejectWith(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.refuse = err
 }
 
 // fakeSignIn stands in for node/login.
-type signIn struct {
+type fakeSignIn struct {
 	mu       sync.Mutex
 	renewals map[string]*session.Renewal // by renewal cookie; guarded by mu
 }
 
-func (s *signIn) Renew(_ *state.View, _ string, r *http.Request, _ *session.Session) *session.Renewal {
+func (s *fakeSignIn) Renew(_ *state.View, _ string, r *http.Request, _ *session.Session) *session.Renewal {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	id, _ := session.ReadRenewal(r)
 	return s.renewals[id]
 }
 
-func (*signIn) Begin(w http.ResponseWriter, r *http.Request, _ *state.View, route *resource.Route) {
+func (*fakeSignIn) Begin(w http.ResponseWriter, r *http.Request, _ *state.View, route *resource.Route) {
 	w.Header().Set("X-Begun-For", route.Name)
 	http.Redirect(w, r, "https://auth.example.com/.iapmesh/sign_in", http.StatusFound)
 }
 
-func (*signIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (*fakeSignIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	fmt.Fprint(w, "sign-in: "+r.URL.Path)
 }
 

@@ -65,7 +65,7 @@ func (f *diskFile) Sync() error {
 }
 
 // secretApp returns an application that signals each call on called, and responds with a secret.
-func saying(called chan<- struct{}) http.Handler {
+func secretApp(called chan<- struct{}) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		called <- struct{}{}
 		if r.URL.Path == "/hints" {
@@ -81,7 +81,7 @@ func durableRoutes(durable, onFailure string) string {
 		fmt.Sprintf("audit: {durable: %s, on_failure: %s}\nhosts: [billing", durable, onFailure), 1)
 }
 
-func TestWhatWaitsForTheRecord(t *testing.T) {
+func TestResponseWaitsUntilAuditRecordIsDurable(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		durable, path string
@@ -94,7 +94,7 @@ func TestWhatWaitsForTheRecord(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			d, called := &disk{}, make(chan struct{}, 1)
-			mesh := newTestMesh(t, options{routes: durableRoutes(tc.durable, "refuse"), app: saying(called), files: d.open})
+			mesh := newTestMesh(t, options{routes: durableRoutes(tc.durable, "refuse"), app: secretApp(called), files: d.open})
 			cookie := mesh.ana()
 			mesh.get("billing.example.com", "/", cookie) // warm up
 			<-called
@@ -108,7 +108,7 @@ func TestWhatWaitsForTheRecord(t *testing.T) {
 			}))
 
 			go func() { answered <- mesh.do(r) }()
-			mesh.kind(audit.KindDecision, 2)
+			mesh.awaitRecords(audit.KindDecision, 2)
 			if tc.reaches {
 				<-called
 			}
@@ -134,10 +134,10 @@ func TestWhatWaitsForTheRecord(t *testing.T) {
 	}
 }
 
-func TestARecordThatCannotBeKept(t *testing.T) {
+func TestAuditFailureRefusesOrServesByOnFailure(t *testing.T) {
 	t.Parallel()
 	type failure func(mesh *testMesh, d *disk)
-	full := func(mesh *testMesh, _ *disk) { mesh.auditLog.full(fault.New(fault.Exhausted, "no room")) }
+	full := func(mesh *testMesh, _ *disk) { mesh.auditLog.rejectWith(fault.New(fault.Exhausted, "no room")) }
 	fails := func(_ *testMesh, d *disk) { d.failing.Store(true) }
 	stalls := func(mesh *testMesh, d *disk) { mesh.t.Cleanup(d.stall()) }
 
@@ -162,7 +162,7 @@ func TestARecordThatCannotBeKept(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			d, called := &disk{}, make(chan struct{}, 2)
-			mesh := newTestMesh(t, options{routes: durableRoutes(tc.durable, tc.onFailure), app: saying(called),
+			mesh := newTestMesh(t, options{routes: durableRoutes(tc.durable, tc.onFailure), app: secretApp(called),
 				files: d.open, wait: 200 * time.Millisecond})
 			cookie := mesh.ana()
 
@@ -191,7 +191,7 @@ func TestARecordThatCannotBeKept(t *testing.T) {
 }
 
 // A denial is audit evidence too, so its record must be on disk before the client gets the response.
-func TestADenialWaitsForItsRecord(t *testing.T) {
+func TestDenialWaitsUntilAuditRecordIsDurable(t *testing.T) {
 	t.Parallel()
 	d := &disk{}
 	mesh := newTestMesh(t, options{files: d.open})
@@ -201,7 +201,7 @@ func TestADenialWaitsForItsRecord(t *testing.T) {
 	defer release()
 	answered := make(chan response, 1)
 	go func() { answered <- mesh.get("billing.example.com", "/", cookie) }()
-	mesh.kind(audit.KindDecision, 1)
+	mesh.awaitRecords(audit.KindDecision, 1)
 
 	select {
 	case <-answered:

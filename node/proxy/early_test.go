@@ -38,7 +38,7 @@ allow: [{anyone: true}]
 
 // If the unread rest of a body were parsed as a request, a client could smuggle that request past a proxy
 // in front of the node.
-func TestTheRestOfABodyIsNoRequestAfterAnEarlyAnswer(t *testing.T) {
+func TestUnreadBodyIsNotParsedAsRequestAfterEarlyResponse(t *testing.T) {
 	t.Parallel()
 	// The body timeout is short enough to expire while net/http waits for the rest of a request that it has
 	// already answered.
@@ -75,7 +75,7 @@ func TestTheRestOfABodyIsNoRequestAfterAnEarlyAnswer(t *testing.T) {
 // bodyIsLate is longer than any body_timeout in these tests.
 const bodyIsLate = 1500 * time.Millisecond
 
-func TestAClientThatStopsInItsBodyAfterAnEarlyAnswerLosesItsConnection(t *testing.T) {
+func TestStalledBodyAfterEarlyResponseClosesConnection(t *testing.T) {
 	t.Parallel()
 	mesh := newEarlyMesh(t, 500*time.Millisecond)
 	c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", mesh.server.Listener.Addr().String())
@@ -106,7 +106,7 @@ func TestAClientThatStopsInItsBodyAfterAnEarlyAnswerLosesItsConnection(t *testin
 }
 
 // In HTTP/2, using a ResponseWriter after its handler has returned would crash the whole process.
-func TestABodyThatIsLateTouchesNoAnswerThatIsOver(t *testing.T) {
+func TestBodyTimeoutDoesNotTouchFinishedResponse(t *testing.T) {
 	t.Parallel()
 	mesh := newEarlyMesh(t, 500*time.Millisecond)
 	r := mesh.request(http.MethodPost, "early.example.com", "/", nil)
@@ -131,7 +131,7 @@ func TestABodyThatIsLateTouchesNoAnswerThatIsOver(t *testing.T) {
 
 // net/http treats a client that has half-closed its connection as gone. The proxy must then send no
 // response at all, rather than a false one.
-func TestAClientThatStopsSendingGetsNoFalseAnswer(t *testing.T) {
+func TestHalfClosedClientGetsNoFalseResponse(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		<-r.Context().Done()

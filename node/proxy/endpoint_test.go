@@ -24,7 +24,7 @@ cedar: '@id("id") permit(principal in Group::"okta/ops", action, resource)
   unless { context has tool && context.tool != "search" };'
 `
 
-func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
+func TestMCPToolRuleAllowsOnlyEndpointPaths(t *testing.T) {
 	t.Parallel()
 	endpoints := []string{"/mcp", "/mcp/", "/mcp/mcp", "/mcp/mcp/", "/mcp?a=b", "/%6dcp"}
 	belowMCP := []string{"/mcp/tickets/7", "/mcp/mcp/x", "/mcp/mcpx", "/mcp/MCP", "/mcp/mcp;b"}

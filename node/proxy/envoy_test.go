@@ -20,7 +20,7 @@ import (
 
 // envoyAuthCheck sends an ext_authz check for the described request, using Envoy's own message types. Each
 // header has the form "name: value".
-func (mesh *testMesh) envoyAsks(method, host, path string, raw bool, headers ...string) *authv3.CheckResponse {
+func (mesh *testMesh) envoyAuthCheck(method, host, path string, raw bool, headers ...string) *authv3.CheckResponse {
 	mesh.t.Helper()
 	asked := &authv3.AttributeContext_HttpRequest{
 		Id: "7", Method: method, Path: path, Host: host, Scheme: "https", Protocol: "HTTP/2", Size: -1,
@@ -70,7 +70,7 @@ func (mesh *testMesh) check(request *authv3.CheckRequest) *authv3.CheckResponse 
 }
 
 // envoyStatus returns the status that Envoy would send to the user, or 200 if it would forward the request.
-func status(answer *authv3.CheckResponse) int {
+func envoyStatus(answer *authv3.CheckResponse) int {
 	if answer.GetStatus().GetCode() == 0 && answer.GetOkResponse() != nil {
 		return http.StatusOK
 	}
@@ -79,7 +79,7 @@ func status(answer *authv3.CheckResponse) int {
 
 // headersFromOptions converts Envoy's header options to a Header, and checks that the append flag of each
 // equals add. Envoy replaces a header if append is false.
-func changed(t *testing.T, options []*corev3.HeaderValueOption, add bool) http.Header {
+func headersFromOptions(t *testing.T, options []*corev3.HeaderValueOption, add bool) http.Header {
 	t.Helper()
 	h := http.Header{}
 	for _, o := range options {
@@ -91,9 +91,9 @@ func changed(t *testing.T, options []*corev3.HeaderValueOption, add bool) http.H
 	return h
 }
 
-func TestEnvoyAsksWhetherARequestMayPass(t *testing.T) {
+func TestEnvoyExtAuthzAllowsOrDeniesRequest(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8", http2: true})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8", http2: true})
 	cookie := "cookie: a=1; __Host-iapmesh_session=" + mesh.ana().Value
 
 	for name, tc := range map[string]struct {
@@ -125,11 +125,11 @@ func TestEnvoyAsksWhetherARequestMayPass(t *testing.T) {
 				if !raw && strings.Contains(strings.Join(tc.headers, ""), "\xf6") {
 					continue // without raw headers, Envoy replaces invalid UTF-8
 				}
-				answer := mesh.envoyAsks(tc.method, tc.host, tc.path, raw, tc.headers...)
-				if got := status(answer); got != tc.want {
+				answer := mesh.envoyAuthCheck(tc.method, tc.host, tc.path, raw, tc.headers...)
+				if got := envoyStatus(answer); got != tc.want {
 					t.Errorf("with raw headers = %t: status = %d, want %d: %v", raw, got, tc.want, answer)
 				}
-				h := changed(t, answer.GetDeniedResponse().GetHeaders(), false)
+				h := headersFromOptions(t, answer.GetDeniedResponse().GetHeaders(), false)
 				if to := h.Get("Location"); (to != "") != (tc.want == http.StatusFound) {
 					t.Errorf("with raw headers = %t: Location = %q, want one only for status 302", raw, to)
 				}
@@ -138,17 +138,17 @@ func TestEnvoyAsksWhetherARequestMayPass(t *testing.T) {
 	}
 }
 
-func TestEnvoyLearnsWhatTheApplicationIsTold(t *testing.T) {
+func TestEnvoyExtAuthzReturnsHeadersForApplication(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{asking: "127.0.0.0/8", http2: true})
+	mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8", http2: true})
 	cookies, _ := mesh.renewable(40*time.Minute, nil, "okta/finance")
 
-	answer := mesh.envoyAsks("GET", "billing.example.com", "/invoices?id=7", true,
+	answer := mesh.envoyAuthCheck("GET", "billing.example.com", "/invoices?id=7", true,
 		"cookie: a=1", "cookie: "+cookies[0].Name+"="+cookies[0].Value+"; "+cookies[1].Name+"="+cookies[1].Value+"; b=J\xf6rg",
 		"x-forwarded-for: 10.1.1.1", "x-iapmesh-jwt-assertion: forged", "x_forwarded_user: eva", "x-forwarded-user: eva",
 		"proxy-authorization: Basic YTpi", "authorization: Basic YTpi", "x-mine: kept", "upgrade: h2c")
 
-	h := changed(t, answer.GetOkResponse().GetHeaders(), false)
+	h := headersFromOptions(t, answer.GetOkResponse().GetHeaders(), false)
 	for name, want := range map[string]string{"Cookie": "a=1; b=J!rg", "X-Forwarded-For": "10.1.1.1, 203.0.113.9",
 		"X-Forwarded-User": "00u1", "Authorization": "Basic YTpi", "X-Mine": ""} {
 		if got := h.Get(name); got != want {
@@ -167,21 +167,21 @@ func TestEnvoyLearnsWhatTheApplicationIsTold(t *testing.T) {
 		}
 	}
 
-	toUser := changed(t, answer.GetOkResponse().GetResponseHeadersToAdd(), true)
+	toUser := headersFromOptions(t, answer.GetOkResponse().GetResponseHeadersToAdd(), true)
 	if got := toUser["Set-Cookie"]; len(got) != 1 || len(toUser) != 1 {
 		t.Errorf("response headers for the user = %q, want only one Set-Cookie", toUser)
 	}
 
-	r := mesh.kind("decision", 1)[0]
+	r := mesh.awaitRecords("decision", 1)[0]
 	if r.Host != "billing.example.com" || r.Path != "/invoices" || r.Method != "GET" || r.SourceIP != "203.0.113.9" ||
 		r.Destination != "127.0.0.1" || r.RequestID == "of-envoy" || r.RequestID != h.Get("X-Request-Id") {
 		t.Errorf("decision record = %+v, want the described request, with the mesh's own request ID", r)
 	}
 }
 
-func TestQuestionsOfEnvoyAreBounded(t *testing.T) {
+func TestEnvoyExtAuthzRejectsMalformedMessages(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{asking: "127.0.0.0/8", http2: true})
+	mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8", http2: true})
 	frame := func(compressed byte, size int, message string) string {
 		return string(binary.BigEndian.AppendUint32([]byte{compressed}, uint32(size))) + message
 	}
@@ -200,7 +200,7 @@ func TestQuestionsOfEnvoyAreBounded(t *testing.T) {
 			if len(res.body) < 5 {
 				t.Fatalf("response = %d %q, want a gRPC message", res.StatusCode, res.body)
 			}
-			if err := proto.Unmarshal([]byte(res.body[5:]), &answer); err != nil || status(&answer) != 400 {
+			if err := proto.Unmarshal([]byte(res.body[5:]), &answer); err != nil || envoyStatus(&answer) != 400 {
 				t.Errorf("check response = %v (decode error %v), want a denial with status 400", &answer, err)
 			}
 		})
@@ -209,12 +209,12 @@ func TestQuestionsOfEnvoyAreBounded(t *testing.T) {
 
 // An ext_authz check from any address but an ingress's is treated as an ordinary request. So is a check
 // from an ingress if it could be a user's request that the ingress forwarded.
-func TestOnlyEnvoyItselfMayAskAsEnvoy(t *testing.T) {
+func TestEnvoyExtAuthzIsOnlyForEnvoyItself(t *testing.T) {
 	t.Parallel()
 	for name, o := range map[string]options{
-		"another address": {asking: "10.0.0.0/8", trusted: "127.0.0.0/8", http2: true},
-		"HTTP/1":          {asking: "127.0.0.0/8"},
-		"a mesh's host":   {asking: "127.0.0.0/8", http2: true},
+		"another address": {ingresses: "10.0.0.0/8", trusted: "127.0.0.0/8", http2: true},
+		"HTTP/1":          {ingresses: "127.0.0.0/8"},
+		"a mesh's host":   {ingresses: "127.0.0.0/8", http2: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -229,7 +229,7 @@ func TestOnlyEnvoyItselfMayAskAsEnvoy(t *testing.T) {
 // FuzzEnvoy sends arbitrary bytes as an ext_authz check for a user without a session. Only checks for the
 // public host may be allowed.
 func FuzzEnvoy(f *testing.F) {
-	mesh := newTestMesh(f, options{asking: "192.0.2.0/24", plain: true})
+	mesh := newTestMesh(f, options{ingresses: "192.0.2.0/24", plain: true})
 	for _, host := range []string{"open.example.com", "billing.example.com"} {
 		message, err := proto.Marshal(&authv3.CheckRequest{Attributes: &authv3.AttributeContext{
 			Request: &authv3.AttributeContext_Request{Http: &authv3.AttributeContext_HttpRequest{
@@ -253,7 +253,7 @@ func FuzzEnvoy(f *testing.F) {
 		if err := proto.Unmarshal(w.Body.Bytes()[5:], &answer); err != nil {
 			t.Fatal(err)
 		}
-		if status(&answer) == http.StatusOK && !bytes.Contains(bytes.ToLower(message), []byte("open.example.com")) {
+		if envoyStatus(&answer) == http.StatusOK && !bytes.Contains(bytes.ToLower(message), []byte("open.example.com")) {
 			t.Errorf("a check that does not name the public host was allowed: %v", &answer)
 		}
 	})

@@ -40,7 +40,7 @@ identity_providers: [partner]
 allow: [{authenticated: true}]
 `
 
-func TestAPageSaysWhatTheOwnerWroteToThoseWhoAreSignedIn(t *testing.T) {
+func TestErrorPagesShowRouteDetailsOnlyToSignedInUsers(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: wordsYAML, age: func() (time.Duration, bool) { return time.Minute, true }})
 	finance, _ := mesh.signInAs("okta/finance")

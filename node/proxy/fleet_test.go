@@ -81,7 +81,7 @@ func (mesh fleetMesh) open(server string, cookie *http.Cookie, account string) (
 	return ws, ""
 }
 
-func TestAFleetConnectsOnlyToAServerThatIsAllowed(t *testing.T) {
+func TestFleetRouteConnectsOnlyToAllowedServers(t *testing.T) {
 	t.Parallel()
 	const denied, unknown = "denied", "no_such_server"
 	for servers, want := range map[string]map[string]string{
@@ -120,7 +120,7 @@ func TestAFleetConnectsOnlyToAServerThatIsAllowed(t *testing.T) {
 				known, other)
 		}
 
-		for _, r := range mesh.kind(audit.KindDecision, len(want)) {
+		for _, r := range mesh.awaitRecords(audit.KindDecision, len(want)) {
 			if !strings.HasPrefix(r.Host, r.Detail["server"]+".ssh.") {
 				t.Errorf("the decision record for host %s has server %q, want the host's first label", r.Host, r.Detail["server"])
 			}
@@ -128,7 +128,7 @@ func TestAFleetConnectsOnlyToAServerThatIsAllowed(t *testing.T) {
 	}
 }
 
-func TestAccessEndsWhenTheServerOrTheAccountGoes(t *testing.T) {
+func TestFleetSessionEndsWhenServerOrAccountIsRemoved(t *testing.T) {
 	t.Parallel()
 	first := fleetServer("web-1", "eu-west")
 	both := first + fleetServer("web-2", "eu-west")
@@ -151,7 +151,7 @@ func TestAccessEndsWhenTheServerOrTheAccountGoes(t *testing.T) {
 	}
 }
 
-func TestAClientCannotNameTheAccountAsRulesDo(t *testing.T) {
+func TestClientCannotRequestOwnPlaceholderAsAccount(t *testing.T) {
 	t.Parallel()
 	mesh := newFleetMesh(t, fleetServer("*", ""))
 	ws, _ := mesh.open("web-1", mesh.ana(), "(own)")
@@ -161,7 +161,7 @@ func TestAClientCannotNameTheAccountAsRulesDo(t *testing.T) {
 	}
 }
 
-func TestDoctorSaysThatItChecksNoServerOfAFleet(t *testing.T) {
+func TestDoctorReportsThatFleetServersAreNotChecked(t *testing.T) {
 	t.Parallel()
 	mesh := newFleetMesh(t, fleetServer("web-1", "eu-west"))
 	targets := mesh.proxy.Targets()
@@ -198,11 +198,11 @@ func BenchmarkFleet(b *testing.B) {
 		login() // the first login builds the route plan
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
 			b.ReportAllocs()
-			before := cpu(b)
+			before := cpuTime(b)
 			for b.Loop() {
 				login()
 			}
-			b.ReportMetric(float64((cpu(b)-before).Microseconds())/float64(b.N), "cpu-µs/op")
+			b.ReportMetric(float64((cpuTime(b)-before).Microseconds())/float64(b.N), "cpu-µs/op")
 		})
 	}
 }

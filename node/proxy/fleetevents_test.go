@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestFleetCommandsNameServerAndAccount(t *testing.T) {
+func TestFleetCommandRecordNamesServerAndAccount(t *testing.T) {
 	t.Parallel()
 	two := newFarMesh(t, options{}, "us")
 	two.near.SetGateway("ssh", func(s *gateway.Stream) error {
@@ -37,7 +37,7 @@ func TestFleetCommandsNameServerAndAccount(t *testing.T) {
 
 	var command audit.Record
 	mesh.eventually("the command is recorded", func() bool {
-		for _, r := range mesh.kind(audit.KindOutcome, 1) {
+		for _, r := range mesh.awaitRecords(audit.KindOutcome, 1) {
 			if r.IsEvent() {
 				command = r
 			}

@@ -29,9 +29,9 @@ import (
 // probes. Its gateway reports whichever result the test specifies for a user's login.
 type sshFleet struct {
 	fleetMesh
-	trustsCA atomic.Bool
-	passed   atomic.Int64
-	hostKey  string
+	trustsCA    atomic.Bool
+	clockOffset atomic.Int64
+	hostKey     string
 }
 
 func newSSHFleet(t *testing.T, names ...string) *sshFleet {
@@ -52,7 +52,7 @@ func newSSHFleet(t *testing.T, names ...string) *sshFleet {
 	}}
 	server.AddHostKey(must.Get(ssh.NewCertSigner(cert, signer)))
 
-	mesh := newTestMesh(t, options{now: func() time.Time { return time.Now().Add(time.Duration(f.passed.Load())) }})
+	mesh := newTestMesh(t, options{now: func() time.Time { return time.Now().Add(time.Duration(f.clockOffset.Load())) }})
 	f.tcpMesh = tcpMesh{mesh, listenTCP(t, func(c net.Conn) {
 		if conn, _, _, err := ssh.NewServerConn(c, server); err == nil {
 			_ = conn.Wait()
@@ -111,9 +111,9 @@ func (f *sshFleet) login(t *testing.T, server, accountAndResult string) {
 func (f *sshFleet) awaitProbe() (host string) {
 	f.t.Helper()
 	f.eventually("a login probe has finished", func() bool {
-		for _, r := range f.kind(audit.KindDecision, 1) {
+		for _, r := range f.awaitRecords(audit.KindDecision, 1) {
 			ended := func(o audit.Record) bool { return o.RequestID == r.RequestID }
-			if r.Detail[audit.DetailLoginCheck] != "" && slices.ContainsFunc(f.kind(audit.KindOutcome, 1), ended) {
+			if r.Detail[audit.DetailLoginCheck] != "" && slices.ContainsFunc(f.awaitRecords(audit.KindOutcome, 1), ended) {
 				host = r.Host
 			}
 		}
@@ -129,7 +129,7 @@ func (f *sshFleet) warnings() (text string) {
 	return text
 }
 
-func TestFleetThatDoesNotTrustTheCAIsAWarning(t *testing.T) {
+func TestFleetThatDoesNotTrustCARaisesWarning(t *testing.T) {
 	t.Parallel()
 	for probed, names := range map[string][]string{"web-1": {"*"}, "web-2": {"web-1", "web-2"}} {
 		f := newSSHFleet(t, names...)
@@ -140,7 +140,7 @@ func TestFleetThatDoesNotTrustTheCAIsAWarning(t *testing.T) {
 			t.Errorf("servers %v: warning = %s, want it to name the server %v and \"ssh-ca fleet\"", names, got, probed)
 		}
 
-		f.passed.Store(int64(15 * time.Second))
+		f.clockOffset.Store(int64(15 * time.Second))
 		failing := f.proxy.FailingUpstreams()
 		if len(failing) != 1 || !strings.HasPrefix(failing[0].Err.Error(), health.LoginFailure) ||
 			health.UpstreamCode(failing[0].Err) != diag.WarnUpstreamLogin {
@@ -165,7 +165,7 @@ func TestFleetWarnsAfterItsServersWereReplaced(t *testing.T) {
 	f.eventually("the proxy warns about the server web-2", func() bool { return strings.Contains(f.warnings(), "server web-2") })
 }
 
-func TestOneRefusingServerOfAFleetIsNoWarning(t *testing.T) {
+func TestSingleRefusingFleetServerRaisesNoWarning(t *testing.T) {
 	t.Parallel()
 	f := newSSHFleet(t, "*")
 	f.trustsCA.Store(true)
@@ -209,7 +209,7 @@ func TestPersonalAccountsWarnOnlyForSeveralUsers(t *testing.T) {
 			got)
 	}
 
-	f.passed.Store(int64(time.Hour))
+	f.clockOffset.Store(int64(time.Hour))
 	if got := f.warnings(); got != "" {
 		t.Errorf("warning an hour later = %q, want none", got)
 	}

@@ -37,7 +37,7 @@ func (mesh *testMesh) asBrowser(method, host, headers string, cookie *http.Cooki
 
 // For a route with frame_origins, browsers send the session cookie with requests from any site, so the
 // proxy must check where each request comes from.
-func TestOnlyNamedSitesShowAnApplicationInAFrame(t *testing.T) {
+func TestOnlyFrameOriginsMayEmbedApplication(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: frameYAML})
 	const portal, evil = "\nReferer: https://portal.example.org/", "\nReferer: https://evil.example/"
@@ -65,7 +65,7 @@ func TestOnlyNamedSitesShowAnApplicationInAFrame(t *testing.T) {
 }
 
 // Identity providers refuse to be shown in frames, so the sign-in must open in a new tab.
-func TestInAFrameTheUserIsAskedToSignInOutsideOfIt(t *testing.T) {
+func TestSignInFromFrameOpensInNewTab(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: frameYAML})
 	for host, want := range map[string]struct{ code, ancestors, text string }{
@@ -83,7 +83,7 @@ func TestInAFrameTheUserIsAskedToSignInOutsideOfIt(t *testing.T) {
 	}
 }
 
-func TestARenewedCookieWorksInFrames(t *testing.T) {
+func TestRenewedCookieIsSameSiteNoneWithFrameOrigins(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: frameYAML})
 	cookies, _ := mesh.renewable(40*time.Minute, nil)
@@ -95,7 +95,7 @@ func TestARenewedCookieWorksInFrames(t *testing.T) {
 	}
 }
 
-func TestABrowserStaysAtItsInstanceInFrames(t *testing.T) {
+func TestAffinityCookieIsSameSiteNoneWithFrameOrigins(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.Replace(frameYAML, "frame_origins", "affinity: true\nframe_origins", 1)})
 	if set := mesh.get("billing.example.com", "/", mesh.ana()).Cookies(); len(set) != 1 ||

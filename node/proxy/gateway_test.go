@@ -107,7 +107,7 @@ func readTunnel(t *testing.T, ws *websocket.Conn, until string) (data, end strin
 	return all.String(), ""
 }
 
-func TestAGatewayDecidesAgainWithTheAccount(t *testing.T) {
+func TestGatewayAuthorizesAgainWithRequestedAccount(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, lineGateway)
 	for i, tc := range []struct{ account, reason string }{
@@ -120,7 +120,7 @@ func TestAGatewayDecidesAgainWithTheAccount(t *testing.T) {
 		ws := mesh.logIn(mesh.ana(), tc.account)
 		got, end := readTunnel(t, ws, "welcome\n")
 
-		records := mesh.kind(audit.KindDecision, 0) // 0 returns the current records without waiting
+		records := mesh.awaitRecords(audit.KindDecision, 0) // 0 returns the current records without waiting
 		if len(records) != 2*(i+1) {
 			t.Fatalf("account %.20q: %d decision records so far, want two per connection", tc.account, len(records))
 		}
@@ -143,7 +143,7 @@ func TestAGatewayDecidesAgainWithTheAccount(t *testing.T) {
 	}
 }
 
-func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
+func TestGatewayTellsClientWhyAccessEnded(t *testing.T) {
 	t.Parallel()
 	change := func(old, to string) func(tcpMesh, string) {
 		return func(mesh tcpMesh, _ string) { mesh.apply(mesh.yaml(strings.Replace(gatewayYAML, old, to, 1))) }
@@ -206,7 +206,7 @@ func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
 	}
 }
 
-func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
+func TestGatewayRunsOnlyInUpstreamRegion(t *testing.T) {
 	t.Parallel()
 	long := strings.Repeat("all of it ", 50_000)
 	mesh := newGatewayMesh(t, func(s *gateway.Stream) error {
@@ -234,7 +234,7 @@ func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
 	}
 
 	_ = ws.CloseNow()
-	for _, o := range mesh.kind(audit.KindOutcome, 2) {
+	for _, o := range mesh.awaitRecords(audit.KindOutcome, 2) {
 		if (o.Reason == "for the record") != (o.Region == "us-east") {
 			t.Errorf("outcome record = %+v, want the reason \"for the record\" only in us-east", o)
 		}
@@ -243,7 +243,7 @@ func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
 
 // While the gateway only writes, the tunnel cannot detect the client's disconnect by reading, because the
 // gateway consumes no input.
-func TestAGatewayEndsWhenTheUserIsLost(t *testing.T) {
+func TestWritingGatewayEndsWhenClientDisconnects(t *testing.T) {
 	t.Parallel()
 	ended := make(chan error, 1)
 	mesh := newGatewayMesh(t, func(s *gateway.Stream) (err error) {
@@ -256,12 +256,12 @@ func TestAGatewayEndsWhenTheUserIsLost(t *testing.T) {
 	})
 
 	_ = mesh.logIn(mesh.ana(), "never read").CloseNow()
-	if mesh.kind(audit.KindOutcome, 1); <-ended != nil {
+	if mesh.awaitRecords(audit.KindOutcome, 1); <-ended != nil {
 		t.Error("Permit.Err is set after the client disconnected, want nil because access was not withdrawn")
 	}
 }
 
-func TestAGatewayRouteIsNeverAPlainTunnel(t *testing.T) {
+func TestGatewayRouteNeverFallsBackToPlainTunnel(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, nil)
 	for gateways, want := range map[string]string{"": "old_client", "ssh": "old_client", "postgres": "no_gateway"} {
@@ -274,7 +274,7 @@ func TestAGatewayRouteIsNeverAPlainTunnel(t *testing.T) {
 }
 
 // The server only echoes, so an HTTP check would fail. Doctor must do no more than connect.
-func TestDoctorOnlyConnectsToTheApplicationOfAGateway(t *testing.T) {
+func TestDoctorOnlyConnectsToGatewayUpstream(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, nil)
 	targets := mesh.proxy.Targets()

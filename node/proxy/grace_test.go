@@ -31,7 +31,7 @@ func (mesh *testMesh) proxyLeft() {
 	})
 }
 
-func TestAStickyUserStaysAfterADepartureAndGetsANewCookie(t *testing.T) {
+func TestAffinitySurvivesSecretRotationAndReissuesCookie(t *testing.T) {
 	t.Parallel()
 	upstreams := ""
 	for _, name := range []string{"a", "b", "c"} {
@@ -59,7 +59,7 @@ func TestAStickyUserStaysAfterADepartureAndGetsANewCookie(t *testing.T) {
 	}
 }
 
-func TestAnMCPSessionOutlivesADeparture(t *testing.T) {
+func TestMCPSessionSurvivesSecretRotation(t *testing.T) {
 	t.Parallel()
 	server := httptest.NewServer(&mcpServer{name: "a"})
 	defer server.Close()

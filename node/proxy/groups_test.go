@@ -31,7 +31,7 @@ identity_providers: [okta]
 allow: [{authenticated: true}]
 `
 
-func TestWhoseGroupsAreNotKnownIsRefusedWhereGroupsCount(t *testing.T) {
+func TestUnknownGroupsAreDeniedOnlyByRoutesWithGroupRules(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML + groupRoutes})
 	who := identity.Identity{Subject: "okta/00u1", GroupsUnknown: true, GroupsCause: identity.GroupsTooMany, AuthTime: mesh.now}
@@ -52,7 +52,7 @@ func TestWhoseGroupsAreNotKnownIsRefusedWhereGroupsCount(t *testing.T) {
 		}
 	}
 
-	for _, d := range mesh.kind("decision", 2) {
+	for _, d := range mesh.awaitRecords("decision", 2) {
 		if d.Decision != "deny" || d.Detail["groups_cause"] != identity.GroupsTooMany ||
 			!strings.Contains(d.Reason, "groups of this user are not known") {
 			t.Errorf("decision record = %+v, want a deny because the groups are unknown, with the cause GroupsTooMany", d)
@@ -73,7 +73,7 @@ func TestWhoseGroupsAreNotKnownIsRefusedWhereGroupsCount(t *testing.T) {
 	}
 }
 
-func TestGroupsThatNoRuleNamesAreNoReason(t *testing.T) {
+func TestUnknownGroupsAreIgnoredIfNoRuleUsesThem(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML + strings.ReplaceAll(groupRoutes, "okta/contractors", "other/contractors") +
 		"deny: [{users: [okta/00u1]}]\n"})
@@ -94,7 +94,7 @@ func TestGroupsThatNoRuleNamesAreNoReason(t *testing.T) {
 }
 
 // Applications reject headers larger than 8 KiB, which is too small for 150 Entra ID groups.
-func TestAnApplicationLearnsTheGroupsThatItsPoliciesName(t *testing.T) {
+func TestAssertionListsOnlyPolicyGroupsByDefault(t *testing.T) {
 	t.Parallel()
 	groups := make([]string, 0, 150)
 	for i := range cap(groups) {

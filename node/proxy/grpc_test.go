@@ -52,7 +52,7 @@ func dialGRPC(t *testing.T, address string) *grpc.ClientConn {
 
 // runGRPCInteropTests runs grpc-go's interoperability tests. A failing one logs the reason and exits the
 // process.
-func callAll(t *testing.T, c *grpc.ClientConn) {
+func runGRPCInteropTests(t *testing.T, c *grpc.ClientConn) {
 	t.Helper()
 	for name, test := range map[string]func(context.Context, grpc_testing.TestServiceClient, ...grpc.CallOption){
 		"empty_unary": interop.DoEmptyUnaryCall, "large_unary": interop.DoLargeUnaryCall,
@@ -72,7 +72,7 @@ func callAll(t *testing.T, c *grpc.ClientConn) {
 	interop.DoUnimplementedMethod(t.Context(), c)
 }
 
-func TestEveryKindOfGRPCCall(t *testing.T) {
+func TestEveryKindOfGRPCCallIsProxied(t *testing.T) {
 	t.Parallel()
 	pair := httptest.NewTLSServer(nil) // used only for its certificate for 127.0.0.1
 	defer pair.Close()
@@ -90,7 +90,7 @@ hosts: [grpc.example.com]
 upstreams: [{url: "%s://%s", ca: "%s"}]
 allow: [{anyone: true}]
 `, kind, address, strings.ReplaceAll(ca, "\n", `\n`))})
-			callAll(t, dialGRPC(t, mesh.server.Listener.Addr().String()))
+			runGRPCInteropTests(t, dialGRPC(t, mesh.server.Listener.Addr().String()))
 		})
 	}
 }
@@ -145,7 +145,7 @@ allow: [{anyone: true}]
 }
 
 // A gRPC client uses the stream's final status code to decide whether to reconnect.
-func TestGRPCStreamsEndWithTheirPermission(t *testing.T) {
+func TestGRPCStreamEndsWithCodeThatMatchesCause(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		end  func(mesh *testMesh, sid, routes string, stop func(time.Duration) error)
@@ -197,7 +197,7 @@ allow: [{groups: [okta/finance]}]
 	}
 }
 
-func TestApplicationsThatAskForACertificate(t *testing.T) {
+func TestProxyPresentsClientCertificateToUpstream(t *testing.T) {
 	t.Parallel()
 	app := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, r.TLS.PeerCertificates[0].DNSNames)
@@ -236,7 +236,7 @@ allow: [{anyone: true}]
 			res.StatusCode, res.body)
 	}
 
-	if o := mesh.kind("outcome", 1)[0]; !strings.Contains(o.Reason, "there is no secret") {
+	if o := mesh.awaitRecords("outcome", 1)[0]; !strings.Contains(o.Reason, "there is no secret") {
 		t.Errorf("the first outcome's reason = %q, want it to contain \"there is no secret\"", o.Reason)
 	}
 }

@@ -33,20 +33,20 @@ func (mesh *testMesh) storeSecret(name, value string) {
 
 // An application that uses NTLM attributes every request on a connection to the user who authenticated on
 // it, so the proxy must not reuse such a connection.
-func TestNobodyUsesAConnectionThatIsSignedIn(t *testing.T) {
+func TestNTLMAuthenticatedConnectionIsNotReused(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, r.RemoteAddr)
 	})})
-	over := func(authorization string) string { // returns the upstream connection that the request used
+	connectionFor := func(authorization string) string { // returns the upstream connection that the request used
 		r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 		r.Header.Set("Authorization", authorization)
 		return mesh.do(r).body
 	}
 
-	usual := over("Basic YTpi")
+	usual := connectionFor("Basic YTpi")
 	for _, scheme := range []string{"NTLM", "negotiate"} {
-		if signedIn, next := over(scheme+" TlRMTVNTUAAB"), over("Basic YTpi"); signedIn != usual || next == signedIn {
+		if signedIn, next := connectionFor(scheme+" TlRMTVNTUAAB"), connectionFor("Basic YTpi"); signedIn != usual || next == signedIn {
 			t.Errorf("%s: the request used connection %s and the next one %s, want the pooled connection and then a different one",
 				scheme, signedIn, next)
 		} else {
@@ -55,7 +55,7 @@ func TestNobodyUsesAConnectionThatIsSignedIn(t *testing.T) {
 	}
 }
 
-func TestARouteSetsHeadersOfRequests(t *testing.T) {
+func TestRouteRequestHeadersReplaceClientHeaders(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: headersYAML + strings.ReplaceAll(routesYAML, "billing", "other"),
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -94,7 +94,7 @@ func TestARouteSetsHeadersOfRequests(t *testing.T) {
 	}
 }
 
-func TestNoRequestIsForwardedWithoutItsSecret(t *testing.T) {
+func TestMissingOrInvalidSecretHeaderFailsRequest(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: headersYAML})
 	for _, value := range []string{"", "two\nlines"} {
@@ -109,7 +109,7 @@ func TestNoRequestIsForwardedWithoutItsSecret(t *testing.T) {
 	}
 }
 
-func TestARouteSetsHeadersOfAnswers(t *testing.T) {
+func TestRouteSetsAndRemovesResponseHeaders(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: headersYAML, app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header()["Server"] = []string{"a", "b"}
@@ -123,18 +123,18 @@ func TestARouteSetsHeadersOfAnswers(t *testing.T) {
 	}
 }
 
-func TestBrowsersRememberHTTPSByASetting(t *testing.T) {
+func TestHSTSSettingAddsHeaderUnlessApplicationSetsIt(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/own" {
 			w.Header().Set("Strict-Transport-Security", "max-age=7; preload")
 		}
 	})})
-	says := func(host, path string) string {
+	hstsOf := func(host, path string) string {
 		return mesh.get(host, path, nil).Header.Get("Strict-Transport-Security")
 	}
 
-	if got := says("open.example.com", "/"); got != "" {
+	if got := hstsOf("open.example.com", "/"); got != "" {
 		t.Errorf("Strict-Transport-Security without the hsts setting = %s, want none", got)
 	}
 
@@ -143,7 +143,7 @@ func TestBrowsersRememberHTTPSByASetting(t *testing.T) {
 		{"open.example.com", "/", "max-age=31536000"}, {"open.example.com", "/own", "max-age=7; preload"},
 		{"billing.example.com", "/", "max-age=31536000"}, {"auth.example.com", "/", "max-age=31536000"},
 	} {
-		if got := says(tc.host, tc.path); got != tc.want {
+		if got := hstsOf(tc.host, tc.path); got != tc.want {
 			t.Errorf("Strict-Transport-Security of %s%s = %q, want %q", tc.host, tc.path, got, tc.want)
 		}
 	}

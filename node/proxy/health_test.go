@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestHealthChecksLookLikeRequests(t *testing.T) {
+func TestHealthChecksSendSameHeadersAsUserRequests(t *testing.T) {
 	t.Parallel()
 	cases := map[string]struct{ fields, want string }{
 		"public": {"hosts: ['*.a.example.com', a.example.com]", "a.example.com a.example.com https"},

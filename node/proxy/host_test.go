@@ -10,7 +10,7 @@ import (
 
 // An attacker who obtains one host's cookie, such as a node that serves only that host, must not gain
 // access to other hosts.
-func TestASessionOfAnotherHostIsNone(t *testing.T) {
+func TestSessionIsValidOnlyForItsHost(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	who := identity.Identity{Subject: "okta/00u1", Groups: []string{"okta/finance"}, AuthTime: mesh.now}

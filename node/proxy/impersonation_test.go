@@ -29,7 +29,7 @@ var clientImpersonation = []string{"Impersonate-User", "Impersonate-Group", "Imp
 	"Impersonate-Extra-Scopes", "Impersonate_group", "Impersonate.group", "Impersonate-Extra-Acme.com%2fproject",
 	"Impersonate-Extra-" + strings.Repeat("a", 200)}
 
-func TestRouteRemovesImpersonationOfClients(t *testing.T) {
+func TestImpersonatingRouteStripsClientImpersonationHeaders(t *testing.T) {
 	t.Parallel()
 	for name, line := range impersonating {
 		t.Run(name, func(t *testing.T) {
@@ -73,21 +73,21 @@ func TestRouteRemovesImpersonationOfClients(t *testing.T) {
 	}
 }
 
-func TestImpersonationBehindAnIngress(t *testing.T) {
+func TestForwardAuthBlocksClientImpersonationHeaders(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: kubernetesRoute(impersonating["claim"]), asking: "127.0.0.0/8",
+	mesh := newTestMesh(t, options{routes: kubernetesRoute(impersonating["claim"]), ingresses: "127.0.0.0/8",
 		http2: true})
 	ana := mesh.ana()
 
 	for _, form := range []map[string]string{byURL("GET", "kube.example.com", "/"),
 		byParts("GET", "kube.example.com", "/")} {
-		if res := mesh.ask(form, ana, nil); res.StatusCode != http.StatusOK || res.Header.Get("Impersonate-User") == "" {
+		if res := mesh.forwardAuth(form, ana, nil); res.StatusCode != http.StatusOK || res.Header.Get("Impersonate-User") == "" {
 			t.Errorf("forward auth without a client Impersonate-* header = %d %v, want 200 with Impersonate-User",
 				res.StatusCode, res.Header)
 		}
 		for _, name := range clientImpersonation {
 			for who, want := range map[*http.Cookie]int{ana: http.StatusForbidden, nil: http.StatusUnauthorized} {
-				if res := mesh.ask(form, who, map[string]string{name: "x"}); res.StatusCode != want {
+				if res := mesh.forwardAuth(form, who, map[string]string{name: "x"}); res.StatusCode != want {
 					t.Errorf("forward auth with the client header %s: status = %d, want %d", name, res.StatusCode, want)
 				}
 			}
@@ -96,7 +96,7 @@ func TestImpersonationBehindAnIngress(t *testing.T) {
 
 	for _, name := range clientImpersonation[1:] {
 		name = strings.ToLower(name)
-		answer := mesh.envoyAsks("GET", "kube.example.com", "/", true, name+": x",
+		answer := mesh.envoyAuthCheck("GET", "kube.example.com", "/", true, name+": x",
 			"cookie: __Host-iapmesh_session="+ana.Value)
 		if !slices.Contains(answer.GetOkResponse().GetHeadersToRemove(), name) {
 			t.Errorf("want %s among the headers that Envoy must remove, got %v", name, answer)
@@ -104,7 +104,7 @@ func TestImpersonationBehindAnIngress(t *testing.T) {
 	}
 }
 
-func TestImpersonationOverAnotherRegion(t *testing.T) {
+func TestImpersonationHeadersAreStrippedBeforeRelayToOtherRegion(t *testing.T) {
 	t.Parallel()
 	routes := strings.Replace(farRoutesYAML, "X-Forwarded-User: user", "Impersonate-User: email", 1)
 	mesh := newFarMesh(t, options{routes: routes,
@@ -142,7 +142,7 @@ func TestEmptyImpersonatedUserIsRefused(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			mesh := newTestMesh(t, options{routes: kubernetesRoute(tc.line), asking: "127.0.0.0/8",
+			mesh := newTestMesh(t, options{routes: kubernetesRoute(tc.line), ingresses: "127.0.0.0/8",
 				app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { _ = r.Header.Write(w) })})
 			mesh.storeSecret("kube-user", "\n")
 			var cookie *http.Cookie
@@ -166,7 +166,7 @@ func TestEmptyImpersonatedUserIsRefused(t *testing.T) {
 				t.Errorf("status = %d, want %d and the text %q in:\n%s", res.StatusCode, tc.status, tc.says, said)
 			}
 
-			asked := mesh.ask(byURL("GET", "kube.example.com", "/"), cookie, nil)
+			asked := mesh.forwardAuth(byURL("GET", "kube.example.com", "/"), cookie, nil)
 			if asked.StatusCode != tc.status && tc.line != impersonating["secret"] { // forward auth does not return secret headers
 				t.Errorf("forward auth: status = %d, want %d", asked.StatusCode, tc.status)
 			}

@@ -118,7 +118,7 @@ func (i *instance) kill() {
 
 // A GET request must never fail as long as one instance is alive in any region, whatever happens to the
 // others.
-func TestReadsSucceedWhileOneInstanceLives(t *testing.T) {
+func TestReadsSucceedWhileOneInstanceIsAlive(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -164,18 +164,18 @@ allow: [{anyone: true}]
 	var mu sync.Mutex
 	answers := map[string]int{} // number of responses per instance since the last step; guarded by mu
 	var failed atomic.Bool
-	var over atomic.Bool
+	var done atomic.Bool
 	var clients [4]atomic.Int64
 	var wait sync.WaitGroup
 	defer wait.Wait()
-	defer over.Store(true)
+	defer done.Store(true)
 
 	for i := range clients {
 		wait.Go(func() {
 			transport := mesh.server.Client().Transport.(*http.Transport).Clone()
 			transport.TLSClientConfig = &tls.Config{InsecureSkipVerify: true}
 			defer transport.CloseIdleConnections()
-			for !over.Load() {
+			for !done.Load() {
 				r := mesh.request(http.MethodGet, "shop.example.com", "/", nil)
 				r.URL.Scheme, r.URL.Host = "https", address
 				res, err := transport.RoundTrip(r)

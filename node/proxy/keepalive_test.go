@@ -12,7 +12,7 @@ import (
 // Behind a load balancer, the next request on a connection may be another user's, so a refusal must not
 // break the connection. These tests send a POST, because clients do not retry it.
 
-func TestARevocationDoesNotBreakTheNextRequestOfItsConnection(t *testing.T) {
+func TestRevocationDoesNotBreakNextRequestOnConnection(t *testing.T) {
 	t.Parallel()
 	var mesh *testMesh
 	mesh = newTestMesh(t, options{app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -36,7 +36,7 @@ func TestARevocationDoesNotBreakTheNextRequestOfItsConnection(t *testing.T) {
 	}
 }
 
-func TestARefusedMCPCallDoesNotBreakTheNextRequestOfItsConnection(t *testing.T) {
+func TestRefusedMCPCallDoesNotBreakNextRequestOnConnection(t *testing.T) {
 	t.Parallel()
 	var known atomic.Bool
 	routes := strings.NewReplacer("UPSTREAMS", "{url: http://APP}", "mcp: {}", "mcp: {}\nmax_staleness: 1m")

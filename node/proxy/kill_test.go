@@ -51,7 +51,7 @@ func serveMySQL(c net.Conn, server string, got chan<- string) {
 	}
 }
 
-func TestKillFindsTheProxyAndTheServer(t *testing.T) {
+func TestMySQLKillReachesOriginalProxyAndServer(t *testing.T) {
 	t.Parallel()
 	two := newFarMesh(t, options{}, "eu-2")
 	var opened, accepted atomic.Int32

@@ -62,7 +62,7 @@ func (mesh clusterMesh) exec(query string, protocols ...string) (*websocket.Conn
 	return c, res, err
 }
 
-func TestKubernetesSeesTheUser(t *testing.T) {
+func TestKubernetesRequestImpersonatesUser(t *testing.T) {
 	t.Parallel()
 	mesh := newClusterMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
@@ -100,9 +100,9 @@ func TestKubernetesSeesTheUser(t *testing.T) {
 	}
 }
 
-func TestKubernetesRefusals(t *testing.T) {
+func TestKubernetesRefusalsAreStatusObjects(t *testing.T) {
 	t.Parallel()
-	mesh := newClusterMesh(t, options{asking: "127.0.0.0/8",
+	mesh := newClusterMesh(t, options{ingresses: "127.0.0.0/8",
 		app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 			t.Errorf("the cluster received a request for %s, want it refused by the proxy",
 				r.URL)
@@ -153,14 +153,14 @@ func TestKubernetesRefusals(t *testing.T) {
 		http.StatusBadRequest, "query")
 
 	header := map[string]string{"Authorization": "Bearer " + sre.Value}
-	if res := mesh.ask(byURL("GET", clusterHost, podsPath), nil, header); res.code() != "not_found" {
+	if res := mesh.forwardAuth(byURL("GET", clusterHost, podsPath), nil, header); res.code() != "not_found" {
 		t.Errorf("forward auth for a Kubernetes route = %d %s, want the code \"not_found\"", res.StatusCode, res.code())
 	}
 }
 
 // A request that began while the route was an ordinary one was forwarded with the route's own credential,
 // so it must end when the route becomes a Kubernetes route.
-func TestKubernetesEndsEarlierRequests(t *testing.T) {
+func TestSwitchToKubernetesRouteEndsOpenRequests(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	c := mesh.webSocket(mesh.ana())
@@ -179,7 +179,7 @@ func TestKubernetesEndsEarlierRequests(t *testing.T) {
 }
 
 // clusterPrinting returns a fake cluster in which every exec command prints the given messages.
-func printing(messages ...string) http.Handler {
+func clusterPrinting(messages ...string) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		c, err := websocket.Accept(w, r, &websocket.AcceptOptions{CompressionMode: websocket.CompressionContextTakeover,
 			Subprotocols: []string{"base64.channel.k8s.io", "v5.channel.k8s.io"}})
@@ -193,15 +193,15 @@ func printing(messages ...string) http.Handler {
 	})
 }
 
-func TestKubernetesRecordsTheCommand(t *testing.T) {
+func TestKubernetesExecRecordsCommand(t *testing.T) {
 	t.Parallel()
-	mesh := newClusterMesh(t, options{app: printing()})
+	mesh := newClusterMesh(t, options{app: clusterPrinting()})
 	query := url.Values{"command": {"sh", "-c", "rm \"a b\"\n", "", "\xff"}, "container": {"shop"}}
 	if _, _, err := mesh.exec(query.Encode(), "v5.channel.k8s.io"); err != nil {
 		t.Fatal(err)
 	}
 
-	for _, r := range mesh.kind(audit.KindDecision, 2) {
+	for _, r := range mesh.awaitRecords(audit.KindDecision, 2) {
 		if r.Method != http.MethodPost || r.Detail["command"] != `sh -c "rm \"a b\"\n" "" "\xff"` ||
 			r.Detail["container"] != "shop" {
 			t.Errorf("decision record = %+v, want method POST, the quoted command and the container shop", r)
@@ -212,7 +212,7 @@ func TestKubernetesRecordsTheCommand(t *testing.T) {
 func TestKubernetesRecordsOutput(t *testing.T) {
 	t.Parallel()
 	mesh := newClusterMesh(t, options{routes: "audit: {content: true}\n",
-		app: printing("\x01", "\x01out ", "\x03{}", "\x02error")})
+		app: clusterPrinting("\x01", "\x01out ", "\x03{}", "\x02error")})
 
 	if _, res, _ := mesh.exec("command=id", "base64.channel.k8s.io"); res == nil ||
 		res.StatusCode != http.StatusBadRequest {
@@ -228,7 +228,7 @@ func TestKubernetesRecordsOutput(t *testing.T) {
 	}
 
 	output := ""
-	for _, r := range mesh.kind(audit.KindOutcome, 1) { // no wait is needed, because output is recorded before the client receives it
+	for _, r := range mesh.awaitRecords(audit.KindOutcome, 1) { // no wait is needed, because output is recorded before the client receives it
 		if r.Content != nil {
 			output += string(r.Content.Data)
 		}

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestKubernetesRecordsInputOnRequestAndWithoutATerminal(t *testing.T) {
+func TestKubernetesRecordsInputOnlyIfEnabledWithoutTTY(t *testing.T) {
 	t.Parallel()
 	answersInput := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		c, err := websocket.Accept(w, r, &websocket.AcceptOptions{Subprotocols: []string{"v5.channel.k8s.io"}})
@@ -38,7 +38,7 @@ func TestKubernetesRecordsInputOnRequestAndWithoutATerminal(t *testing.T) {
 		}
 
 		got := ""
-		for _, r := range mesh.kind(audit.KindOutcome, 1) { // no wait is needed, because the client has already received the output
+		for _, r := range mesh.awaitRecords(audit.KindOutcome, 1) { // no wait is needed, because the client has already received the output
 			if r.Content != nil {
 				got += r.Detail[audit.DetailEvent] + ":" + string(r.Content.Data) + " "
 			}

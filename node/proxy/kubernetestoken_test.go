@@ -67,7 +67,7 @@ func (mesh tokenMesh) route(token, region, more string, urls ...string) {
 
 // expectClusterCredential sends a user's request and checks the credential that the cluster receives. If
 // want is empty, the request must fail.
-func (mesh tokenMesh) sends(want string) {
+func (mesh tokenMesh) expectClusterCredential(want string) {
 	mesh.t.Helper()
 	res := mesh.do(mesh.kubectl(podsPath, "okta/sre"))
 	if want == "" && res.StatusCode < http.StatusInternalServerError || want != "" && res.body != want {
@@ -76,22 +76,22 @@ func (mesh tokenMesh) sends(want string) {
 	}
 }
 
-func TestKubernetesTokenOfTheProxyRotates(t *testing.T) {
+func TestKubernetesProxyTokenIsReloadedFromFile(t *testing.T) {
 	t.Parallel()
 	mesh := newTokenMesh(t, nil)
 	mesh.route("prod", "us-east", "", mesh.token.URL)
-	mesh.sends("Bearer first")
+	mesh.expectClusterCredential("Bearer first")
 
 	writeText(t, mesh.token.TokenFile, "second")
-	mesh.sends("Bearer second")
+	mesh.expectClusterCredential("Bearer second")
 
 	for _, text := range []string{"", "two\nlines", strings.Repeat("a", 17<<10)} {
 		writeText(t, mesh.token.TokenFile, text)
-		mesh.sends("")
+		mesh.expectClusterCredential("")
 	}
 }
 
-func TestKubernetesTokenOfTheProxyGoesNowhereElse(t *testing.T) {
+func TestKubernetesProxyTokenIsSentOnlyToItsCluster(t *testing.T) {
 	t.Parallel()
 	mesh := newTokenMesh(t, nil)
 	// This server has the same certificate as the cluster.
@@ -101,12 +101,12 @@ func TestKubernetesTokenOfTheProxyGoesNowhereElse(t *testing.T) {
 	defer other.Close()
 
 	mesh.route("prod", "eu-west", "", other.URL)
-	mesh.sends("")
+	mesh.expectClusterCredential("")
 	mesh.route("staging", "eu-west", "", mesh.token.URL)
-	mesh.sends("")
+	mesh.expectClusterCredential("")
 	mesh.route("prod", "eu-west", "", other.URL, mesh.token.URL)
 	for range 4 {
-		mesh.sends("Bearer first")
+		mesh.expectClusterCredential("Bearer first")
 	}
 
 	mesh.route("prod", "eu-west", "health: /api/v1/secrets, ", mesh.token.URL)
@@ -116,7 +116,7 @@ func TestKubernetesTokenOfTheProxyGoesNowhereElse(t *testing.T) {
 	}
 }
 
-func TestKubernetesTokenOfTheProxyNeedsItsCA(t *testing.T) {
+func TestKubernetesProxyTokenRequiresMatchingCA(t *testing.T) {
 	t.Parallel()
 	public, private, _ := ed25519.GenerateKey(nil)
 	template := &x509.Certificate{IsCA: true, BasicConstraintsValid: true}
@@ -126,7 +126,7 @@ func TestKubernetesTokenOfTheProxyNeedsItsCA(t *testing.T) {
 	}
 	mesh := newTokenMesh(t, ca)
 	mesh.route("prod", "eu-west", "", mesh.token.URL)
-	mesh.sends("")
+	mesh.expectClusterCredential("")
 
 	writeText(t, mesh.token.CAFile, "") // an empty CA file must not fall back to the system's CAs
 	if _, err := proxy.New(mesh.cfg); err == nil || !strings.Contains(err.Error(), "no certificate") {
@@ -134,12 +134,12 @@ func TestKubernetesTokenOfTheProxyNeedsItsCA(t *testing.T) {
 	}
 }
 
-func TestKubernetesTokenMayBeSavedByWindows(t *testing.T) {
+func TestKubernetesTokenFileMayUseWindowsEncodings(t *testing.T) {
 	t.Parallel()
 	mesh := newTokenMesh(t, nil)
 	mesh.route("prod", "us-east", "", mesh.token.URL)
 	for _, text := range []string{"\ufeffab\r\n", "\xff\xfea\x00b\x00\r\x00\n\x00"} {
 		writeText(t, mesh.token.TokenFile, text)
-		mesh.sends("Bearer ab")
+		mesh.expectClusterCredential("Bearer ab")
 	}
 }

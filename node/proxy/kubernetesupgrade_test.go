@@ -12,7 +12,7 @@ import (
 
 // upgradingCluster is a fake cluster that accepts an upgrade to any protocol and then echoes. It reports
 // that the pod "gone" does not exist.
-func switching(w http.ResponseWriter, r *http.Request) {
+func upgradingCluster(w http.ResponseWriter, r *http.Request) {
 	to := r.Header.Get("Upgrade")
 	switch {
 	case strings.Contains(r.URL.Path, "/gone/"):
@@ -54,9 +54,9 @@ func (mesh clusterMesh) upgrade(protocol, target, group string, header ...string
 	return res
 }
 
-func TestKubernetesUpgrades(t *testing.T) {
+func TestKubernetesUpgradesAreAllowedByPathAndAccess(t *testing.T) {
 	t.Parallel()
-	mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching)})
+	mesh := newClusterMesh(t, options{app: http.HandlerFunc(upgradingCluster)})
 	const spdy, socket, writer, reader = "SPDY/3.1", "websocket", "okta/sre", "okta/eng"
 	const passes, stripped, refused = http.StatusSwitchingProtocols, http.StatusBadRequest, http.StatusForbidden
 	for _, tc := range []struct {
@@ -99,9 +99,9 @@ func TestKubernetesUpgrades(t *testing.T) {
 	}
 }
 
-func TestKubernetesSPDYEndsWithTheAccess(t *testing.T) {
+func TestKubernetesSPDYStreamEndsWhenAccessIsRemoved(t *testing.T) {
 	t.Parallel()
-	mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching)})
+	mesh := newClusterMesh(t, options{app: http.HandlerFunc(upgradingCluster)})
 	c, ok := mesh.upgrade("SPDY/3.1", podsPath+"/web/exec?command=id", "okta/sre").Body.(io.ReadWriter)
 	if !ok {
 		t.Fatal("the response body is not writable, want an upgraded connection")
@@ -114,7 +114,7 @@ func TestKubernetesSPDYEndsWithTheAccess(t *testing.T) {
 		t.Fatalf("echo = %q (error %v), want the bytes that were sent", got, err)
 	}
 
-	for _, r := range mesh.kind(audit.KindDecision, 2) {
+	for _, r := range mesh.awaitRecords(audit.KindDecision, 2) {
 		if r.Detail["command"] != "id" {
 			t.Errorf("decision record = %+v, want the command \"id\"", r)
 		}
@@ -126,9 +126,9 @@ func TestKubernetesSPDYEndsWithTheAccess(t *testing.T) {
 	}
 }
 
-func TestKubernetesRefusesSPDYThatItShouldRecord(t *testing.T) {
+func TestKubernetesRefusesSPDYExecOnRecordingRoute(t *testing.T) {
 	t.Parallel()
-	mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching), routes: "audit: {content: true}\n"})
+	mesh := newClusterMesh(t, options{app: http.HandlerFunc(upgradingCluster), routes: "audit: {content: true}\n"})
 	for target, want := range map[string]string{
 		"/web/exec": "iapmesh: This route records", "/web/attach": "iapmesh: This route records",
 		"/gone/exec": "no such pod",
@@ -147,12 +147,12 @@ func TestKubernetesRefusesSPDYThatItShouldRecord(t *testing.T) {
 	}
 }
 
-func TestKubernetesTakesWebSocketsOfDashboards(t *testing.T) {
+func TestKubernetesAllowsCrossOriginWebSocketsByDefault(t *testing.T) {
 	t.Parallel()
 	for setting, want := range map[string]int{
 		"": http.StatusSwitchingProtocols, "cross_origin: refuse_websockets\n": http.StatusForbidden,
 	} {
-		mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching), routes: setting})
+		mesh := newClusterMesh(t, options{app: http.HandlerFunc(upgradingCluster), routes: setting})
 		res := mesh.upgrade("websocket", podsPath+"?watch=1", "okta/eng", "Origin", "http://localhost:4466")
 		if res.StatusCode != want {
 			t.Errorf("cross-origin WebSocket with the setting %q: status = %d, want %v", setting, res.StatusCode, want)

@@ -35,7 +35,7 @@ import (
 // audit records.
 
 // probeOf returns the login probe for a route's protocol, or nil if the mesh does not log in on that route.
-// TestEachProtocolHasAProbe fails if a protocol has no probe.
+// TestEveryProtocolHasLoginProbe fails if a protocol has no probe.
 func (p *Proxy) probeOf(r *resource.Route) probe.Func {
 	if check := kindOf(r).probe; check != nil {
 		return func(ctx context.Context, t *probe.Trial) error { return check(p, ctx, t) }

@@ -23,7 +23,7 @@ import (
 )
 
 // The test treats every exported pointer field of a Route as the settings of a protocol.
-func TestEachProtocolHasAProbe(t *testing.T) {
+func TestEveryProtocolHasLoginProbe(t *testing.T) {
 	t.Parallel()
 	p := newTestMesh(t, options{}).proxy
 	var probed []string
@@ -65,7 +65,7 @@ func loginRoute(protocol string) string {
 		"identity_providers: [okta]\nallow: [{groups: [okta/sre]}]\nsecret_headers: {Authorization: token}\n" + protocol + "\n"
 }
 
-func TestProbesOverHTTP(t *testing.T) {
+func TestKubernetesAndMCPLoginProbesClassifyResponses(t *testing.T) {
 	t.Parallel()
 	const cluster, tools = "kubernetes: {}", "mcp: {}"
 	const review = "POST /apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
@@ -143,7 +143,7 @@ func TestProbesOverHTTP(t *testing.T) {
 	}
 }
 
-func TestEachProbeHasItsRecord(t *testing.T) {
+func TestLoginProbesAreAuditedAndNotRepeatedUntilChange(t *testing.T) {
 	t.Parallel()
 	var got atomic.Int64
 	mesh := newTestMesh(t, options{routes: loginRoute("kubernetes: {}\naudit: {on_failure: serve}"),
@@ -160,15 +160,15 @@ func TestEachProbeHasItsRecord(t *testing.T) {
 	}
 
 	mesh.storeSecret("token", "Basic b2xk")
-	mesh.auditLog.full(errors.New("it is full"))
+	mesh.auditLog.rejectWith(errors.New("it is full"))
 	if result := mesh.logInAsDoctor(); !strings.HasPrefix(result, "unproved") || got.Load() > 0 {
 		t.Errorf("with a full audit log: probe result = %s after %d requests, want \"unproved\" and no request",
 			result, got.Load())
 	}
 
-	mesh.auditLog.full(nil)
+	mesh.auditLog.rejectWith(nil)
 	mesh.logInAsDoctor()
-	decision, outcome := mesh.kind(audit.KindDecision, 2)[1], mesh.kind(audit.KindOutcome, 2)[1]
+	decision, outcome := mesh.awaitRecords(audit.KindDecision, 2)[1], mesh.awaitRecords(audit.KindOutcome, 2)[1]
 	writer := audit.Writer{Node: "eu", Region: "eu-west", ProvisioningKey: "key-of-eu", Proxy: true}
 	if decision.Route != "prod" || decision.Detail["by"] != "admin/ana" || decision.Destination != mesh.app.URL ||
 		decision.Detail[audit.DetailLoginCheck] != "doctor" || writer.Implausible(&decision) != "" ||
@@ -196,7 +196,7 @@ func TestEachProbeHasItsRecord(t *testing.T) {
 	}
 }
 
-func TestAUserNeverGetsTheServers401(t *testing.T) {
+func TestUpstream401BecomesBadGateway(t *testing.T) {
 	t.Parallel()
 	for _, protocol := range []string{"kubernetes", "mcp"} {
 		for _, region := range []string{"eu-west", "us-east"} {
@@ -221,7 +221,7 @@ func TestAUserNeverGetsTheServers401(t *testing.T) {
 	}
 }
 
-func TestOnlyANodesOwn401ReachesTheUser(t *testing.T) {
+func TestRelayed401ReachesUserOnlyIfNodeGeneratedIt(t *testing.T) {
 	t.Parallel()
 	for own, want := range map[string]int{
 		"": http.StatusBadGateway, "invalid_token": http.StatusUnauthorized,
@@ -252,7 +252,7 @@ func TestOnlyANodesOwn401ReachesTheUser(t *testing.T) {
 	}
 }
 
-func TestEndAtAnotherNodeIsAnsweredEvenIfItsBodyIsCut(t *testing.T) {
+func TestFarNodeSessionEndIsReportedDespiteTruncatedBody(t *testing.T) {
 	t.Parallel()
 	far := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("X-Iapmesh-Response", "session_ended")
@@ -281,7 +281,7 @@ func TestEndAtAnotherNodeIsAnsweredEvenIfItsBodyIsCut(t *testing.T) {
 	}
 }
 
-func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
+func TestUserLoginFailureWarnsOnlyIfProbeFailsToo(t *testing.T) {
 	t.Parallel()
 	const cannot = `{"message":"User \"mesh\" cannot impersonate resource \"users\"","status":{"allowed":false}}`
 	for name, c := range map[string]struct {
@@ -320,7 +320,7 @@ func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 			}
 
 			mesh.eventually("the mesh has started a login probe", func() bool {
-				return slices.ContainsFunc(mesh.kind(audit.KindDecision, 0),
+				return slices.ContainsFunc(mesh.awaitRecords(audit.KindDecision, 0),
 					func(r audit.Record) bool { return r.Detail[audit.DetailLoginCheck] == "mesh" })
 			})
 			if !c.warns {
@@ -341,7 +341,7 @@ func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 	}
 }
 
-func TestAWarningNamesEachLoginOfItsRouteThatFails(t *testing.T) {
+func TestLoginWarningListsEveryFailingLoginOfRoute(t *testing.T) {
 	t.Parallel()
 	failing := func(route, upstream, account string) loginprobe.Failing {
 		return loginprobe.Failing{Cause: "refused",

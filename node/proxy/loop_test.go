@@ -41,7 +41,7 @@ func TestForwardingLoopsGet508(t *testing.T) {
 			if res.StatusCode != http.StatusLoopDetected || res.code() != "loop_detected" || !strings.Contains(res.body, "Route a ") {
 				t.Errorf("response = %d %s, want 508 \"loop_detected\" that names the route a", res.StatusCode, res.body)
 			}
-			if got := len(mesh.kind(audit.KindDecision, 1)); got > c.maxDecisions {
+			if got := len(mesh.awaitRecords(audit.KindDecision, 1)); got > c.maxDecisions {
 				t.Errorf("the loop produced %d decision records, want at most %d", got, c.maxDecisions)
 			}
 			if got := warningTexts(mesh.near); !strings.HasPrefix(got, "a: ") || !strings.Contains(got, "forwarding loop") {
@@ -51,7 +51,7 @@ func TestForwardingLoopsGet508(t *testing.T) {
 	}
 }
 
-func TestApplicationCallsThroughTheMeshAreNoLoop(t *testing.T) {
+func TestApplicationCallsThroughMeshAreNotLoops(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	// For the path /a/b/, the application calls /b/ on the route a, and passes on all headers that it

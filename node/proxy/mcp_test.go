@@ -114,7 +114,7 @@ func (mesh *testMesh) callMCP(token *http.Cookie, body string, headers ...string
 
 // decisionsOf returns the decision records of all nodes for the request that res answers.
 func (mesh *testMesh) decisionsOf(res response) (out []audit.Record) {
-	for _, r := range mesh.kind(audit.KindDecision, 1) {
+	for _, r := range mesh.awaitRecords(audit.KindDecision, 1) {
 		if r.RequestID == res.Header.Get("X-Request-Id") {
 			out = append(out, r)
 		}
@@ -122,7 +122,7 @@ func (mesh *testMesh) decisionsOf(res response) (out []audit.Record) {
 	return out
 }
 
-func TestMCPDecidesForEachTool(t *testing.T) {
+func TestMCPAuthorizesEachToolCall(t *testing.T) {
 	t.Parallel()
 	inBothRegions(t, func(t *testing.T, mesh *testMesh, server *mcpServer, nodes int) {
 		eng, _ := mesh.signInAs("okta/eng")
@@ -180,7 +180,7 @@ func TestMCPDecidesForEachTool(t *testing.T) {
 	})
 }
 
-func TestMCPRecordsArgumentsOnRequest(t *testing.T) {
+func TestMCPRecordsArgumentsIfContentIsAudited(t *testing.T) {
 	t.Parallel()
 	inBothRegions(t, func(t *testing.T, mesh *testMesh, server *mcpServer, nodes int) {
 		region := []string{"eu-west", "us-east"}[nodes-1]
@@ -205,7 +205,7 @@ func TestMCPRecordsArgumentsOnRequest(t *testing.T) {
 
 // contents returns "REGION CONTENT" for each audit record that has content.
 func (mesh *testMesh) contents() (out []string) {
-	for _, r := range mesh.kind(audit.KindOutcome, 0) {
+	for _, r := range mesh.awaitRecords(audit.KindOutcome, 0) {
 		if r.Content != nil {
 			out = append(out, r.Region+" "+string(r.Content.Data))
 		}
@@ -240,7 +240,7 @@ func TestMCPListsOnlyAllowedTools(t *testing.T) {
 	})
 }
 
-func TestMCPCallsEndWithAccess(t *testing.T) {
+func TestMCPCallsEndWhenAccessEnds(t *testing.T) {
 	t.Parallel()
 	inBothRegions(t, func(t *testing.T, mesh *testMesh, server *mcpServer, _ int) {
 		for _, c := range []struct {
@@ -277,7 +277,7 @@ func TestMCPCallsEndWithAccess(t *testing.T) {
 	})
 }
 
-func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
+func TestMCPCallIsNotForwardedIfAccessEndsDuringUpload(t *testing.T) {
 	t.Parallel()
 	server := &mcpServer{}
 	var ahead atomic.Int64
@@ -315,7 +315,7 @@ func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
 	}
 }
 
-func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
+func TestMCPSessionIsBoundToUserAndUpstream(t *testing.T) {
 	t.Parallel()
 	for _, region := range []string{"eu-west", "us-east"} {
 		instances, servers, upstreams := map[string]*httptest.Server{}, map[string]*mcpServer{}, ""
@@ -378,7 +378,7 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 }
 
 // The client never completes its body, so a response proves that the proxy did not wait for it.
-func TestMCPRefusesLongBodiesAtOnce(t *testing.T) {
+func TestMCPRejectsOversizedBodiesWithoutReadingThem(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{
 		// The timeout applies to the last route, "open".
@@ -440,14 +440,14 @@ func BenchmarkMCP(b *testing.B) {
 	const call = "tools.example.com\r\nAccept: application/json, text/event-stream"
 	const plain = "billing.example.com\r\nAccept: application/json"
 
-	sides := map[string]*side{}
+	sides := map[string]*benchClient{}
 	for name, head := range map[string]string{"direct": plain, "post": plain, "call": call,
 		"session": call + "\r\nMcp-Session-Id: " + id} {
 		server := mesh.server
 		if name == "direct" {
 			server = mesh.app
 		}
-		sides[name] = dialSide(b, server.Listener.Addr().String(), connections, "")
+		sides[name] = dialBenchClient(b, server.Listener.Addr().String(), connections, "")
 		sides[name].request = fmt.Appendf(nil, "POST /x HTTP/1.1\r\nHost: %s\r\nAuthorization: Bearer %s\r\n"+
 			"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%s", head, token.Value, len(body), body)
 	}

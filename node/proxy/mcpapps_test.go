@@ -84,7 +84,7 @@ func (mesh *testMesh) readResource(token *http.Cookie, uri string, headers ...st
 
 // The clients do not list the tools first, because a real client may have got the list from another proxy,
 // or before a restart.
-func TestMCPAppPageFollowsItsTool(t *testing.T) {
+func TestMCPAppResourceIsAuthorizedAsItsTool(t *testing.T) {
 	t.Parallel()
 	for _, region := range []string{"eu-west", "us-east"} {
 		mesh, server := startApps(t, region)
@@ -124,7 +124,7 @@ func TestMCPAppPageFollowsItsTool(t *testing.T) {
 	}
 }
 
-func TestMCPAppPageInSession(t *testing.T) {
+func TestMCPAppResourceIsReadWithinSession(t *testing.T) {
 	t.Parallel()
 	mesh, server := startApps(t, "us-east")
 	eng, _ := mesh.signInAs("okta/eng")
@@ -142,7 +142,7 @@ func TestMCPAppPageInSession(t *testing.T) {
 	}
 }
 
-func TestMCPAppPageLookupNeedsTheCallersSession(t *testing.T) {
+func TestMCPAppToolLookupRequiresCallersOwnSession(t *testing.T) {
 	t.Parallel()
 	mesh, server := startApps(t, "us-east")
 	eng, _ := mesh.signInAs("okta/eng")
@@ -154,7 +154,7 @@ func TestMCPAppPageLookupNeedsTheCallersSession(t *testing.T) {
 	}
 }
 
-func TestMCPAppPageLookupCountsAgainstRate(t *testing.T) {
+func TestMCPAppToolLookupCountsAgainstRateLimit(t *testing.T) {
 	t.Parallel()
 	server := &appsServer{}
 	routes := strings.Replace(appsRoute, "REGION", "eu-west", 1) + "rate: 4/h\n"
@@ -174,7 +174,7 @@ func TestMCPAppPageLookupCountsAgainstRate(t *testing.T) {
 	}
 }
 
-func TestMCPAppPageLookup(t *testing.T) {
+func TestMCPAppToolLookupIsAuditedAndFailsClosed(t *testing.T) {
 	t.Parallel()
 	mesh, server := startApps(t, "eu-west")
 	for _, groups := range []string{"okta/sre", "okta/sales", "okta/eng okta/temps"} {
@@ -187,7 +187,7 @@ func TestMCPAppPageLookup(t *testing.T) {
 
 	eng, _ := mesh.signInAs("okta/eng")
 	id := mesh.readResource(eng, "ui://search").Header.Get("X-Request-Id")
-	if !slices.ContainsFunc(mesh.kind(audit.KindDecision, 1), func(r audit.Record) bool {
+	if !slices.ContainsFunc(mesh.awaitRecords(audit.KindDecision, 1), func(r audit.Record) bool {
 		return r.Detail["for_request"] == id && r.Detail["mcp_method"] == "tools/list" && r.Actor.Subject != ""
 	}) {
 		t.Error("the tools/list lookup has no decision record, want one that names the user and the original request")

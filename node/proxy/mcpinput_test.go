@@ -36,7 +36,7 @@ func TestMCPRecordsUserInput(t *testing.T) {
 		res := mesh.do(mesh.callMCP(token, message))
 
 		recorded, ends := "", 0
-		for _, r := range mesh.kind(audit.KindOutcome, 0) {
+		for _, r := range mesh.awaitRecords(audit.KindOutcome, 0) {
 			if r.RequestID != res.Header.Get("X-Request-Id") {
 				continue
 			}

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestMCPRuleBreaksNoClient(t *testing.T) {
+func TestMCPToolRuleKeepsClientHandshakeAndListsWorking(t *testing.T) {
 	t.Parallel()
 	const all = `{"logging":{},"tools":{},"completions":{},"resources":{"subscribe":true},"prompts":{}}`
 	routes := strings.NewReplacer("UPSTREAMS", "{url: http://APP}", "{groups: [okta/sre]}]",
@@ -60,7 +60,7 @@ func TestMCPRuleBreaksNoClient(t *testing.T) {
 	}
 }
 
-func TestMCPRecordsNameTheObjectAndAFailure(t *testing.T) {
+func TestMCPRecordsNameResourceAndToolError(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}"),
 		app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -70,7 +70,7 @@ func TestMCPRecordsNameTheObjectAndAFailure(t *testing.T) {
 
 	res := mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"search"}`)))
 	mesh.eventually("a record says that the tool has failed", func() bool {
-		return slices.ContainsFunc(append(mesh.kind(audit.KindOutcome, 0), mesh.decisionsOf(res)...),
+		return slices.ContainsFunc(append(mesh.awaitRecords(audit.KindOutcome, 0), mesh.decisionsOf(res)...),
 			func(r audit.Record) bool { return r.Reason == "the tool has reported an error" })
 	})
 

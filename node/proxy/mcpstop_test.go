@@ -82,7 +82,7 @@ func TestStoppingNodeEndsMCPCalls(t *testing.T) {
 	for range cases {
 		<-arrived
 	}
-	node.beginsToStop(t, 0)
+	node.beginStop(t, 0)
 	close(stopping)
 	calls.Wait()
 }

@@ -89,7 +89,7 @@ type testMesh struct {
 	live     *session.Live
 	spool    *spool.Spool
 	auditLog *auditLog
-	signIn   *signIn
+	signIn   *fakeSignIn
 	refused  *refusals
 	age      func() (time.Duration, bool)
 	app      *httptest.Server
@@ -99,19 +99,19 @@ type testMesh struct {
 }
 
 type options struct {
-	routes  string       // defaults to routesYAML; settingsYAML is prepended
-	app     http.Handler // defaults to the echo application
-	spool   proxy.Spool  // defaults to a real spool
-	files   func(string, int) (spool.File, error)
-	age     func() (time.Duration, bool)
-	trusted string
-	asking  string // addresses that may send forward-auth requests (Settings.ingresses)
-	http2   bool
-	plain   bool          // keeps no in-memory copy of audit records; for benchmarks
-	wait    time.Duration // how long the proxy waits for an audit record; defaults to patience
-	tracer  *tracing.Tracer
-	now     func() time.Time // the clock of the proxy only
-	tokens  []proxy.KubernetesToken
+	routes    string       // defaults to routesYAML; settingsYAML is prepended
+	app       http.Handler // defaults to the echo application
+	spool     proxy.Spool  // defaults to a real spool
+	files     func(string, int) (spool.File, error)
+	age       func() (time.Duration, bool)
+	trusted   string
+	ingresses string // addresses that may send forward-auth requests (Settings.ingresses)
+	http2     bool
+	plain     bool          // keeps no in-memory copy of audit records; for benchmarks
+	wait      time.Duration // how long the proxy waits for an audit record; defaults to patience
+	tracer    *tracing.Tracer
+	now       func() time.Time // the clock of the proxy only
+	tokens    []proxy.KubernetesToken
 }
 
 // patience is the timeout for anything that a test expects to happen, and for the proxy's waits on its disk
@@ -122,7 +122,7 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 	t.Helper()
 	mesh := &testMesh{
 		t: t, now: time.Now(), at: revision.Revision{Epoch: 1, Index: 10}, age: o.age,
-		views: &views{changed: make(chan struct{})}, signIn: &signIn{}, refused: &refusals{},
+		views: &views{changed: make(chan struct{})}, signIn: &fakeSignIn{}, refused: &refusals{},
 		records: keyring.Contents{
 			Nodes: map[string]*keyring.Node{}, SigningKeys: map[string]*keyring.SigningKey{},
 			Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSession: {},
@@ -149,14 +149,14 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 	if o.trusted != "" {
 		settings = strings.Replace(settings, "sign_in_host", "trusted_proxies: ["+o.trusted+"]\nsign_in_host", 1)
 	}
-	if o.asking != "" {
-		settings = strings.Replace(settings, "sign_in_host", "ingresses: ["+o.asking+"]\nsign_in_host", 1)
+	if o.ingresses != "" {
+		settings = strings.Replace(settings, "sign_in_host", "ingresses: ["+o.ingresses+"]\nsign_in_host", 1)
 	}
 
 	mesh.live = session.NewLive(session.LiveConfig{Node: "eu", Redecide: 50 * time.Millisecond})
 	mesh.apply(settings + o.routes)
 	mesh.join()
-	mesh.assertionKey()
+	mesh.addAssertionKey()
 	if o.spool == nil {
 		mesh.spool = mesh.runSpool(o.files)
 		mesh.auditLog = &auditLog{Spool: mesh.spool, plain: o.plain}
@@ -312,7 +312,7 @@ func (mesh *testMesh) join() {
 	}
 }
 
-func (mesh *testMesh) assertionKey() {
+func (mesh *testMesh) addAssertionKey() {
 	mesh.t.Helper()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -425,7 +425,7 @@ func (r response) code() string { return r.Header.Get("X-Iapmesh-Response") }
 
 // awaitRecords waits until there are at least n audit records of the given kind, and returns all of them.
 // The single record of a short request counts as both a decision and an outcome.
-func (mesh *testMesh) kind(kind audit.Kind, n int) []audit.Record {
+func (mesh *testMesh) awaitRecords(kind audit.Kind, n int) []audit.Record {
 	mesh.t.Helper()
 	var found []audit.Record
 	mesh.eventually(fmt.Sprintf("%d records of kind %s", n, kind), func() bool {

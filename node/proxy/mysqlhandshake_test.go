@@ -47,7 +47,7 @@ func (mesh tcpMesh) openMySQL() *websocket.Conn {
 	return ws
 }
 
-func TestLostUserAbortsNoMySQLHandshake(t *testing.T) {
+func TestClientDisconnectDoesNotAbortMySQLHandshake(t *testing.T) {
 	t.Parallel()
 	for name, leave := range map[string]func(tcpMesh){
 		"before the greeting": func(mesh tcpMesh) { _ = mesh.openMySQL().CloseNow() },
@@ -81,7 +81,7 @@ func TestLostUserAbortsNoMySQLHandshake(t *testing.T) {
 	}
 }
 
-func TestMySQLThatBlocksTheProxyIsFailing(t *testing.T) {
+func TestMySQLHostBlockedErrorMarksUpstreamFailing(t *testing.T) {
 	t.Parallel()
 	var ahead atomic.Int64
 	mesh := newMySQLMesh(t, &ahead, func(c net.Conn) {
@@ -95,8 +95,8 @@ func TestMySQLThatBlocksTheProxyIsFailing(t *testing.T) {
 	ahead.Store(int64(15 * time.Second))
 
 	mesh.awaitFailing("db", "Host is blocked")
-	if !strings.Contains(mesh.proxy.LoginWarnings()[0].Text, "blocked") || slices.Contains(answering(mesh.proxy), "db") {
+	if !strings.Contains(mesh.proxy.LoginWarnings()[0].Text, "blocked") || slices.Contains(healthyRoutes(mesh.proxy), "db") {
 		t.Errorf("login warnings = %v and healthy routes = %v, want a warning with \"blocked\" and db not healthy",
-			mesh.proxy.LoginWarnings(), answering(mesh.proxy))
+			mesh.proxy.LoginWarnings(), healthyRoutes(mesh.proxy))
 	}
 }

@@ -8,13 +8,13 @@ import (
 )
 
 // The OAuth flow of a user's MCP client is tested in integration/oauth_test.go.
-func TestMCPRoutesTakeServicesAndNoIngress(t *testing.T) {
+func TestMCPRouteAcceptsServicesButNotForwardAuth(t *testing.T) {
 	t.Parallel()
 	const host = "other.example.com"
-	s := newServices(t, options{asking: "127.0.0.0/8"})
-	token := "Bearer " + s.signed(host, s.now)
+	s := newServiceFixture(t, options{ingresses: "127.0.0.0/8"})
+	token := "Bearer " + s.keyToken(host, s.now)
 	ask := func() int {
-		return s.ask(byParts(http.MethodGet, host, "/"), nil, map[string]string{"Authorization": token}).StatusCode
+		return s.forwardAuth(byParts(http.MethodGet, host, "/"), nil, map[string]string{"Authorization": token}).StatusCode
 	}
 
 	if got := ask(); got != http.StatusOK {
@@ -26,7 +26,7 @@ func TestMCPRoutesTakeServicesAndNoIngress(t *testing.T) {
 	if res := s.call(http.MethodDelete, host, token, nil); res.StatusCode != http.StatusOK {
 		t.Errorf("a service's request to the MCP route = %d %s, want 200", res.StatusCode, res.body)
 	}
-	if r := s.kind("decision", 2)[1]; r.Detail["client"] != "service/ci" {
+	if r := s.awaitRecords("decision", 2)[1]; r.Detail["client"] != "service/ci" {
 		t.Errorf("decision record = %+v, want the client service/ci", r)
 	}
 

@@ -50,14 +50,14 @@ func TestOfficeCanCheckLinks(t *testing.T) {
 // An ingress would take a 200 as permission to forward the request.
 func TestForwardAuthenticationRefusesOffice(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8", http2: true})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8", http2: true})
 	const billing = "billing.example.com"
 	office := map[string]string{"Accept": "*/*", "User-Agent": officeAgent}
 
 	for ingress, got := range map[string]int{
-		"nginx": mesh.ask(byURL("GET", billing, "/"), nil, office).StatusCode,
-		"Caddy": mesh.ask(byParts("GET", billing, "/"), nil, office).StatusCode,
-		"Envoy": status(mesh.envoyAsks("GET", billing, "/", false, "accept: */*", "user-agent: "+officeAgent)),
+		"nginx": mesh.forwardAuth(byURL("GET", billing, "/"), nil, office).StatusCode,
+		"Caddy": mesh.forwardAuth(byParts("GET", billing, "/"), nil, office).StatusCode,
+		"Envoy": envoyStatus(mesh.envoyAuthCheck("GET", billing, "/", false, "accept: */*", "user-agent: "+officeAgent)),
 	} {
 		if got != http.StatusUnauthorized {
 			t.Errorf("%s: status = %d, want 401", ingress, got)

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestNoAnswerInvitesARepeatOfWhatTheServerHas(t *testing.T) {
+func TestResponseToInterruptedForwardedRequestDoesNotInviteRetry(t *testing.T) {
 	t.Parallel()
 	revoke := (*testMesh).revoke
 	quarantine := func(mesh *testMesh, _ string) {

@@ -39,7 +39,7 @@ allow: [{groups: [okta/finance]}]
 cross_origin: allow
 `
 
-func TestPagesOfOtherOriginsSendNothingWithTheUsersIdentity(t *testing.T) {
+func TestCrossOriginSettingControlsCredentialedRequests(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(originsYAML, "TRUSTED",
 		"trusted_origins: [https://shop.example.com, 'https://*.partner.example']")})
@@ -49,8 +49,8 @@ func TestPagesOfOtherOriginsSendNothingWithTheUsersIdentity(t *testing.T) {
 	const own, evil, sibling, shop = "https://HOST", "https://evil.example", "https://other.example.com",
 		"https://shop.example.com"
 	for name, tc := range map[string]struct {
-		method, headers      string // HOST is replaced with the route's host
-		usual, strict, socks int    // the expected status at the default route, at the strict route, and for a WebSocket at either
+		method, headers          string // HOST is replaced with the route's host
+		usual, strict, webSocket int    // the expected status at the default route, at the strict route, and for a WebSocket at either
 	}{
 		"a program":                    {"POST", "", ok, ok, ok},
 		"its own page":                 {"POST", "Origin: " + own + "\nSec-Fetch-Site: same-origin", ok, ok, ok},
@@ -99,7 +99,7 @@ func TestPagesOfOtherOriginsSendNothingWithTheUsersIdentity(t *testing.T) {
 				want          int
 			}{
 				{"usual", "", tc.usual}, {"strict", "", tc.strict}, {"any", "", ok},
-				{"usual", "websocket", tc.socks}, {"strict", "WebSocket", tc.socks}, {"any", "websocket", ok},
+				{"usual", "websocket", tc.webSocket}, {"strict", "WebSocket", tc.webSocket}, {"any", "websocket", ok},
 			} {
 				host := at.host + ".example.com"
 				r := mesh.request(tc.method, host, "/", cookie)
@@ -121,7 +121,7 @@ func TestPagesOfOtherOriginsSendNothingWithTheUsersIdentity(t *testing.T) {
 	}
 }
 
-func TestAWebSocketOfAnotherSiteIsRefusedAndRecorded(t *testing.T) {
+func TestCrossSiteWebSocketIsRefusedAndAudited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	dial := func(origin string) (*http.Response, error) {
@@ -139,7 +139,7 @@ func TestAWebSocketOfAnotherSiteIsRefusedAndRecorded(t *testing.T) {
 		t.Fatalf("cross-site WebSocket: got response %v and error %v, want 403", res, err)
 	}
 
-	if last := mesh.kind(audit.KindDecision, 1)[0]; last.Decision != audit.Deny ||
+	if last := mesh.awaitRecords(audit.KindDecision, 1)[0]; last.Decision != audit.Deny ||
 		last.Reason != `sent by a page of another origin: "https://evil.example"` ||
 		last.Actor.Subject != "okta/00u1" {
 		t.Errorf("decision record = %+v, want a deny for okta/00u1 that names the foreign origin", last)
@@ -159,9 +159,9 @@ cors: {origins: [https://app.example.com, 'https://*.partner.example']}
 
 // Browsers send no cookies with a preflight request, and hide a response from scripts unless it has CORS
 // headers. So preflights need no session, and refusals need the headers too.
-func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
+func TestCORSAllowsOnlyListedOrigins(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: corsYAML, asking: "10.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: corsYAML, ingresses: "10.0.0.0/8"})
 	staff, _ := mesh.signInAs("okta/staff")
 	send := func(mesh *testMesh, method, origin string, cookie *http.Cookie) response {
 		r := mesh.request(method, "api.example.com", "/invoices/7", cookie)
@@ -220,7 +220,7 @@ func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
 
 // Many applications allow all origins with "*" by default, which browsers do not accept for a request with
 // cookies.
-func TestScriptsReadAnswersOfApplicationsThatKnowCORS(t *testing.T) {
+func TestCORSReplacesApplicationWildcardWithListedOrigin(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: corsYAML, app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header()["Access-Control-Allow-Origin"] = r.Header["Allowed"]

@@ -108,7 +108,7 @@ func TestHangingUpstreamsAreShed(t *testing.T) {
 	}
 }
 
-func TestSheddingIsReportedAndEnds(t *testing.T) {
+func TestLoadSheddingIsReportedAndRecovers(t *testing.T) {
 	t.Parallel()
 	var passed atomic.Int64
 	start, registry := time.Now(), prometheus.NewRegistry()
@@ -135,7 +135,7 @@ func TestSheddingIsReportedAndEnds(t *testing.T) {
 	if got := warningTexts(p); !strings.HasPrefix(got, "slow: route slow is overloaded") {
 		t.Errorf("warnings = %q, want \"route slow is overloaded\"", got)
 	}
-	if got := len(mesh.kind(audit.KindDecision, 1)); got != 1 {
+	if got := len(mesh.awaitRecords(audit.KindDecision, 1)); got != 1 {
 		t.Errorf("%d decision records, want 1, and none for the shed requests", got)
 	}
 
@@ -180,7 +180,7 @@ func TestOpenStreamsAndTunnelsAreNotShed(t *testing.T) {
 	}
 }
 
-func TestStreamsAreShedBeforeTheFilesRunOut(t *testing.T) {
+func TestStreamsAreShedBeforeFileDescriptorsRunOut(t *testing.T) {
 	t.Parallel()
 	events := hangingServer(t, "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
 	mesh := newTestMesh(t, options{routes: routesYAML + publicRoute("events", "http://"+events, "")})

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestUsersSeeTheirClassAndDevice(t *testing.T) {
+func TestUserEndpointShowsACRAndDevice(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	view := mesh.apply(strings.Replace(settingsYAML, "name: mesh", "name: mesh\ndevice_url: https://device.example.com", 1) + `

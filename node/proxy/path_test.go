@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestARequestIsDecidedRecordedAndForwarded(t *testing.T) {
+func TestRequestIsAuthorizedAuditedAndForwarded(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	cookie, sid := mesh.signInAs("okta/finance", "okta/staff")
@@ -46,8 +46,8 @@ func TestARequestIsDecidedRecordedAndForwarded(t *testing.T) {
 		t.Errorf("X-Iapmesh-Region of the response = %q, want eu-west", got)
 	}
 
-	decision := mesh.kind(audit.KindDecision, 1)[0]
-	outcome := mesh.kind(audit.KindOutcome, 1)[0]
+	decision := mesh.awaitRecords(audit.KindDecision, 1)[0]
+	outcome := mesh.awaitRecords(audit.KindOutcome, 1)[0]
 	if decision.Time.IsZero() || len(decision.Policies) != 1 || decision.Manifest == "" ||
 		decision.Actor.SigningKID == "" {
 		t.Errorf("decision record = %+v, want a time, one policy, a manifest and a signing key ID", decision)

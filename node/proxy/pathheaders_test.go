@@ -38,12 +38,12 @@ func TestClientsCannotSendPathHeaders(t *testing.T) {
 	}
 }
 
-func TestIngressIsToldToRemovePathHeaders(t *testing.T) {
+func TestForwardAuthClearsPathHeaders(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
 
 	for _, header := range pathHeaders {
-		res := mesh.ask(byParts("GET", "open.example.com", "/static/reports/"), nil,
+		res := mesh.forwardAuth(byParts("GET", "open.example.com", "/static/reports/"), nil,
 			map[string]string{header: "/static"})
 
 		if got := res.Header.Values(header); !slices.Equal(got, []string{""}) {

@@ -25,7 +25,7 @@ allow_paths: [encoded_percent, non_utf8]
 	if got := mesh.get("ci.example.com", branch, cookie).echo(t).RequestURI; got != branch {
 		t.Errorf("the application got %s, want %s", got, branch)
 	}
-	record := mesh.kind(audit.KindDecision, 1)[0]
+	record := mesh.awaitRecords(audit.KindDecision, 1)[0]
 	if record.Path != "/job/feature%2Flogin/" || record.Detail["raw_path"] != branch {
 		t.Errorf("the decision record has the path %q and details %v, want the path decoded once, and the original in raw_path",
 			record.Path, record.Detail)

@@ -96,14 +96,14 @@ type prober struct {
 
 // predictionFixture is a mesh of two regions whose real responses are compared with the predictions of the
 // CLI commands.
-type predicted struct {
+type predictionFixture struct {
 	tcpMesh
 	t    *testing.T
 	api  *adminAPI
 	seen map[string]int
 }
 
-func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
+func TestPredictionsAgreeOnAccountsToolsAndTemporaryGroups(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -113,7 +113,7 @@ func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
 		p.SetGateway("postgres", lineGateway)
 		p.SetGateway("ssh", lineGateway)
 	}
-	m := &predicted{tcpMesh: tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) { _, _ = io.Copy(io.Discard, c) })},
+	m := &predictionFixture{tcpMesh: tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) { _, _ = io.Copy(io.Discard, c) })},
 		t: t, api: &adminAPI{mesh: two.testMesh}, seen: map[string]int{}}
 	users := []*prober{m.signIn("ana", "okta/a"), m.signIn("bob", "okta/b")}
 
@@ -163,7 +163,7 @@ func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
 	}
 }
 
-func (m *predicted) signIn(name, group string) *prober {
+func (m *predictionFixture) signIn(name, group string) *prober {
 	who := identity.Identity{Subject: "okta/" + name, Email: name + "@example.com", Groups: []string{group}}
 	token, s, err := session.NewMinter(m.keys, nil).Mint(m.views.Load(), session.Grant{Identity: who})
 	if err != nil {
@@ -181,7 +181,7 @@ func (m *predicted) signIn(name, group string) *prober {
 }
 
 // send sends the probe as the user, and records in it whether it reached the application.
-func (m *predicted) send(u *prober, p *probe) {
+func (m *predictionFixture) send(u *prober, p *probe) {
 	defer func() { m.seen[fmt.Sprint(p.route, " allowed ", p.allowed)]++ }()
 	if p.route == "db" {
 		ws, res, err := m.dial("db.example.com", m.port, u.cookie, tunnel.HeaderGateways, "ssh, postgres")
@@ -216,7 +216,7 @@ func (m *predicted) send(u *prober, p *probe) {
 }
 
 // checkPolicyCommands checks that `policy explain` and `policy test` would predict the probe's result.
-func (m *predicted) checkPolicyCommands(u *prober, p probe) {
+func (m *predictionFixture) checkPolicyCommands(u *prober, p probe) {
 	view, path := m.views.Load(), "/mcp"
 	if p.route == "db" {
 		path = resource.TunnelPrefix + m.port
@@ -246,7 +246,7 @@ func (m *predicted) checkPolicyCommands(u *prober, p probe) {
 
 // checkExplain checks the explanation of a request that was sent under the previous configuration (then),
 // against the result of sending it again under the current one (now).
-func (m *predicted) checkExplain(then, now probe) {
+func (m *predictionFixture) checkExplain(then, now probe) {
 	e, err := m.api.client().Explain(m.t.Context(), then.id)
 	if err != nil {
 		m.t.Fatal(err)
@@ -269,7 +269,7 @@ func (m *predicted) checkExplain(then, now probe) {
 
 // checkAccess compares ListAccess with the probes' results, both for the signed-in user and for a query
 // that lists the user's groups explicitly.
-func (m *predicted) checkAccess(u *prober) {
+func (m *predictionFixture) checkAccess(u *prober) {
 	for _, req := range []*iapmeshv1.ListAccessRequest{{User: u.Subject},
 		{User: u.Subject, Groups: []string{u.Groups[0], "temporary/root"}}} {
 		if len(req.Groups) > 0 && u.Subject == "okta/ana" {
@@ -304,7 +304,7 @@ func (m *predicted) checkAccess(u *prober) {
 
 // checkDiff checks that the preview announced every change in a probe's result. If complete is true, the
 // probes cover all cases, so it also checks that no other change was announced.
-func (m *predicted) checkDiff(u *prober, before []probe, diff *access.Preview, complete bool) {
+func (m *predictionFixture) checkDiff(u *prober, before []probe, diff *access.Preview, complete bool) {
 	for what, effects := range map[string][]access.Effect{"gain": diff.Gains, "loss": diff.Losses} {
 		// The preview cannot judge a membership that takes effect only under the new configuration.
 		unjudged := slices.Contains(diff.Unjudged, "requesters of TemporaryGroup/root") &&

@@ -45,7 +45,7 @@ var notPredicted = map[string]string{
 	"by the application":             "loop_detected upstream_login upstream_timeout upstream_unreachable",
 }
 
-func TestEachRefusalOfTheProxyIsPredictedOrCannotBe(t *testing.T) {
+func TestEveryProxyRefusalIsPredictedOrListedAsExempt(t *testing.T) {
 	t.Parallel()
 	const age = time.Minute
 	mesh := newTestMesh(t, options{routes: refusingYAML, app: &mcpServer{name: "app"},

@@ -38,7 +38,7 @@ upstreams: [{url: http://APP}]
 allow: [{anyone: true}]
 `
 
-func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
+func TestRouteReplacesPathPrefix(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: prefixesYAML})
 	const bad = "" // the request must be rejected
@@ -64,7 +64,7 @@ func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
 		t.Run(tc.host+tc.target, func(t *testing.T) {
 			t.Parallel()
 
-			status, body := mesh.raw(fmt.Sprintf("GET %s HTTP/1.1\r\nHost: %s.example.com\r\nConnection: close\r\n\r\n", tc.target, tc.host))
+			status, body := mesh.sendRaw(fmt.Sprintf("GET %s HTTP/1.1\r\nHost: %s.example.com\r\nConnection: close\r\n\r\n", tc.target, tc.host))
 			if tc.want == bad {
 				if status != http.StatusBadRequest {
 					t.Errorf("status = %d, want 400: %s", status, body)
@@ -83,7 +83,7 @@ func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
 }
 
 // Without the trailing slash, a page at /prom would load static/a.js from /static instead of /prom/static.
-func TestABrowserOpensTheFirstPageWithASlash(t *testing.T) {
+func TestBrowserIsRedirectedToPrefixWithTrailingSlash(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: prefixesYAML})
 	r := mesh.request(http.MethodGet, "tools.example.com", "/prom?a=b", nil)
@@ -96,7 +96,7 @@ func TestABrowserOpensTheFirstPageWithASlash(t *testing.T) {
 	}
 }
 
-func TestUsersGetPathsThatTheyCanOpen(t *testing.T) {
+func TestPathsInHeadersAreRewrittenForPrefix(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: prefixesYAML, app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for _, name := range []string{"Location", "Set-Cookie", "Destination", "Refresh", "Link"} {
@@ -152,9 +152,9 @@ func TestUsersGetPathsThatTheyCanOpen(t *testing.T) {
 	}
 }
 
-func TestARouteAnswersWithoutAnApplication(t *testing.T) {
+func TestRedirectAndAnswerRoutesNeedNoUpstream(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{asking: "10.0.0.0/8", routes: strings.NewReplacer("https://new/", "https://new.example.com/").Replace(`---
+	mesh := newTestMesh(t, options{ingresses: "10.0.0.0/8", routes: strings.NewReplacer("https://new/", "https://new.example.com/").Replace(`---
 kind: Route
 name: moved
 hosts: [old.example.com]
@@ -235,23 +235,23 @@ allow: [{authenticated: true}]
 		}
 	}
 
-	if r := mesh.kind("outcome", 1)[0]; r.Status != http.StatusTemporaryRedirect {
+	if r := mesh.awaitRecords("outcome", 1)[0]; r.Status != http.StatusTemporaryRedirect {
 		t.Errorf("first outcome record = %+v, want status 307", r)
 	}
 }
 
 // If forward auth allowed the request, the ingress would forward it to the application, although the route
 // defines a fixed response instead.
-func TestAnIngressGetsNoYesForARouteWithoutAnApplication(t *testing.T) {
+func TestForwardAuthRefusesRouteWithFixedAnswer(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{asking: "127.0.0.0/8", routes: `---
+	mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8", routes: `---
 kind: Route
 name: closed
 hosts: [app.example.com]
 answer: {status: 503}
 allow: [{anyone: true}]
 `})
-	if res := mesh.ask(byParts("GET", "app.example.com", "/"), nil, nil); res.StatusCode != http.StatusNotFound {
+	if res := mesh.forwardAuth(byParts("GET", "app.example.com", "/"), nil, nil); res.StatusCode != http.StatusNotFound {
 		t.Errorf("forward auth = %d %s, want 404", res.StatusCode, res.body)
 	}
 }

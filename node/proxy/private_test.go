@@ -30,7 +30,7 @@ func (mesh *farMesh) makePrivate(state keyring.NodeState) {
 	})
 }
 
-func TestNobodyElseConnectsToAPrivateRegion(t *testing.T) {
+func TestOtherRegionsNeverConnectDirectlyToPrivateRegion(t *testing.T) {
 	t.Parallel()
 	for name, nodes := range map[string][]string{"before its first node": nil, "after its last node": {"us"}} {
 		var got atomic.Int64
@@ -54,7 +54,7 @@ func TestNobodyElseConnectsToAPrivateRegion(t *testing.T) {
 	}
 }
 
-func TestNobodyElseConnectsToARegionWhoseProxiesDialedOut(t *testing.T) {
+func TestOtherRegionsNeverConnectDirectlyToDialOutRegion(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: ordersYAML + "upstreams: [{url: http://APP, region: us-east}]\n"})
 	mesh.commit(func(c *keyring.Contents) {
@@ -66,7 +66,7 @@ func TestNobodyElseConnectsToARegionWhoseProxiesDialedOut(t *testing.T) {
 	}
 }
 
-func TestAPrivateNodeConnectsOnlyToItsOwnRegion(t *testing.T) {
+func TestPrivateProxyConnectsOnlyToItsOwnRegion(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: ordersYAML + `upstreams: [{url: "http://APP", region: us-east},
   {url: "http://127.0.0.1:1"}, {url: "http://127.0.0.1:2", region: eu-west}, {url: "http://127.0.0.1:3", region: far}]
@@ -77,7 +77,7 @@ func TestAPrivateNodeConnectsOnlyToItsOwnRegion(t *testing.T) {
 	}
 }
 
-func TestProxiesTakeNoRequestsFromAPrivateNode(t *testing.T) {
+func TestProxiesRejectRequestsRelayedByPrivateProxy(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: ordersYAML + "upstreams: [{url: http://APP}]\n"}, "us")
 	for _, private := range []bool{false, true} {
@@ -104,7 +104,7 @@ func TestProxiesTakeNoRequestsFromAPrivateNode(t *testing.T) {
 
 // The route later gains an upstream in the first node's own region, which would get the request unless the
 // affinity cookie or session ID points elsewhere.
-func TestAPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
+func TestPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
 	t.Parallel()
 	urls := map[string]string{}
 	for _, name := range []string{"near", "a", "b"} {
@@ -149,7 +149,7 @@ func TestAPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
 	}
 }
 
-func TestAPrivateNodeLeavesASignInToTheUsersProxy(t *testing.T) {
+func TestPrivateProxyDelegatesSignInToUsersProxy(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	mesh.makePrivate(keyring.NodeActive)

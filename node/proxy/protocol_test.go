@@ -48,7 +48,7 @@ func TestRequestEndsWhenItsRouteChangesProtocol(t *testing.T) {
 
 // A request may wait for a newer view, in which its route has changed to a protocol that does not accept
 // cookies.
-func TestCookieDoesNotOpenARouteThatHasJustGotMCP(t *testing.T) {
+func TestCookieIsRejectedIfRouteBecomesMCPWhileWaiting(t *testing.T) {
 	t.Parallel()
 	server := &mcpServer{}
 	mesh := newTestMesh(t, options{routes: routeWith(""), app: server})
@@ -76,7 +76,7 @@ func TestCookieDoesNotOpenARouteThatHasJustGotMCP(t *testing.T) {
 	}
 }
 
-func TestEachSchemeWithAGatewayHasOne(t *testing.T) {
+func TestEveryGatewaySchemeHasImplementation(t *testing.T) {
 	t.Parallel()
 	have, want := newTestMesh(t, options{}).proxy.GatewaySchemes(), scheme.Gateways()
 	slices.Sort(have)

@@ -30,7 +30,7 @@ allow: [{anyone: true}]
 
 // A user who is signed in with a provider that the route does not accept gets a page with a sign-in link.
 // An automatic redirect could loop.
-func TestASessionOfAnotherProviderIsDenied(t *testing.T) {
+func TestSessionFromUnacceptedProviderIsDenied(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML + twoProviders})
 	r := mesh.request(http.MethodGet, "billing.example.com", "/partners/list?of=all", mesh.ana())
@@ -47,7 +47,7 @@ func TestASessionOfAnotherProviderIsDenied(t *testing.T) {
 			res.Cookies())
 	}
 
-	if d := mesh.kind("decision", 1)[0]; d.Decision != "deny" || d.Route != "partners" ||
+	if d := mesh.awaitRecords("decision", 1)[0]; d.Decision != "deny" || d.Route != "partners" ||
 		d.Actor.Subject != "okta/00u1" || !strings.Contains(d.Reason, "okta") {
 		t.Errorf("decision record = %+v, want a deny on the route partners for okta/00u1 that names the provider", d)
 	}
@@ -63,7 +63,7 @@ func TestASessionOfAnotherProviderIsDenied(t *testing.T) {
 
 // On a public route, a user from a provider that the route does not accept is admitted anonymously, and the
 // application does not learn their identity.
-func TestASessionOfAnotherProviderIsNobody(t *testing.T) {
+func TestSessionFromUnacceptedProviderIsAnonymousOnPublicRoute(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML + twoProviders})
 	for host, path := range map[string]string{"billing.example.com": "/about", "open.example.com": "/"} {
@@ -73,7 +73,7 @@ func TestASessionOfAnotherProviderIsNobody(t *testing.T) {
 		}
 	}
 
-	for _, d := range mesh.kind("decision", 2) {
+	for _, d := range mesh.awaitRecords("decision", 2) {
 		if d.Decision != "allow" || d.Actor.Subject != "" {
 			t.Errorf("decision record = %+v, want an allow without a subject", d)
 		}

@@ -18,7 +18,7 @@ import (
 )
 
 // useAllConnections uses up ana's connection quota, and returns the last slot that it took.
-func (mesh *testMesh) usesAllConnections() (last *gate.Quota) {
+func (mesh *testMesh) useAllConnections() (last *gate.Quota) {
 	for {
 		q, err := mesh.proxy.OpenQuota("okta/00u1")
 		if err != nil {
@@ -29,7 +29,7 @@ func (mesh *testMesh) usesAllConnections() (last *gate.Quota) {
 }
 
 // leaveConnections uses up ana's connection quota, except for n connections.
-func (mesh *testMesh) leavesConnections(n int) {
+func (mesh *testMesh) leaveConnections(n int) {
 	mesh.t.Helper()
 	q, err := mesh.proxy.OpenQuota("okta/00u1")
 	if err != nil || q.Widen(4096-1-n) != nil {
@@ -37,14 +37,14 @@ func (mesh *testMesh) leavesConnections(n int) {
 	}
 }
 
-func TestEachProtocolButPlainHTTPCountsAsAConnection(t *testing.T) {
+func TestEveryProtocolExceptPlainHTTPUsesConnectionQuota(t *testing.T) {
 	t.Parallel()
 	for name, field := range protocolFields {
 		mesh := newTestMesh(t, options{routes: routeWith(field), app: &mcpServer{}})
 		token, _ := mesh.signInAs("okta/eng")
 		call := func() response { return mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"search"}`))) }
 
-		last := mesh.usesAllConnections()
+		last := mesh.useAllConnections()
 		res := call()
 		refused := res.StatusCode == http.StatusTooManyRequests && res.code() == "too_many_connections" &&
 			strings.Contains(res.body, "too many open connections")
@@ -70,7 +70,7 @@ func TestEachTunnelCountsAsAConnection(t *testing.T) {
 		})
 		mesh.apply(mesh.yaml(routes))
 
-		mesh.leavesConnections(map[string]int{"tcp": 1, "gateway": 5}[name]) // a gateway connection counts as three
+		mesh.leaveConnections(map[string]int{"tcp": 1, "gateway": 5}[name]) // a gateway connection counts as three
 		open := mesh.logIn(mesh.ana(), "reader")
 		dial := func() int {
 			ws, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, "postgres")
@@ -137,7 +137,7 @@ func TestMCPMessagesCountAgainstTheUsersLimit(t *testing.T) {
 	}
 }
 
-func TestLostUserEndsAGatewayThatWaitsForItsServer(t *testing.T) {
+func TestClientDisconnectEndsGatewayWaitingForServer(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMeshOf(t, options{}, func(c net.Conn) { _, _ = io.Copy(io.Discard, c) })
 	mesh.proxy.SetGateway("postgres", func(s *gateway.Stream) error {
@@ -151,18 +151,18 @@ func TestLostUserEndsAGatewayThatWaitsForItsServer(t *testing.T) {
 	ws := mesh.logIn(mesh.ana(), "reader")
 	readTunnel(t, ws, "welcome\n")
 
-	mesh.usesAllConnections()
+	mesh.useAllConnections()
 	_ = ws.CloseNow()
-	mesh.eventually("the connection is returned to the user's quota", func() bool { return mesh.usesAllConnections() != nil })
+	mesh.eventually("the connection is returned to the user's quota", func() bool { return mesh.useAllConnections() != nil })
 }
 
-func TestLongUploadCountsAsConnections(t *testing.T) {
+func TestLargeUploadCountsAsSeveralConnections(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routeWith("kubernetes: {}"), app: http.HandlerFunc(
 		func(_ http.ResponseWriter, r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) })})
 	token, _ := mesh.signInAs("okta/eng")
 
-	mesh.leavesConnections(8)
+	mesh.leaveConnections(8)
 	for size, want := range map[int]int{64 << 10: http.StatusOK, 65 << 10: http.StatusTooManyRequests} {
 		if res := mesh.do(mesh.callMCP(token, strings.Repeat("x", size))); res.StatusCode != want {
 			t.Errorf("upload of %d bytes = %s %s, want status %v", size, res.Status, res.body, want)
@@ -170,7 +170,7 @@ func TestLongUploadCountsAsConnections(t *testing.T) {
 	}
 }
 
-func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
+func TestStalledResponseWindowUsesConnectionQuota(t *testing.T) {
 	t.Parallel()
 	dropped := make(chan struct{}, 2)
 	app := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -191,7 +191,7 @@ func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
 	routes := strings.Replace(routeWith("kubernetes: {}"), "http://APP", "h2c://"+app.Listener.Addr().String(), 1)
 	mesh := newTestMesh(t, options{routes: routes})
 	token, _ := mesh.signInAs("okta/eng")
-	mesh.leavesConnections(12) // enough for two requests and one flow-control window
+	mesh.leaveConnections(12) // enough for two requests and one flow-control window
 
 	var bodies []io.ReadCloser
 	for range 2 {
@@ -215,7 +215,7 @@ func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
 	}
 
 	mesh.eventually("an outcome record says that the client did not keep up", func() bool {
-		return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
+		return slices.ContainsFunc(mesh.awaitRecords(audit.KindOutcome, 0), func(r audit.Record) bool {
 			return strings.Contains(r.Reason, "did not keep up")
 		})
 	})

@@ -26,7 +26,7 @@ rate: 2/h
 
 // expectStatuses sends one request for each wanted status and compares the results. The address is sent in
 // X-Forwarded-For, so it counts only if the mesh has trusted proxies.
-func (mesh *testMesh) statuses(cookie *http.Cookie, address, path string, want ...int) {
+func (mesh *testMesh) expectStatuses(cookie *http.Cookie, address, path string, want ...int) {
 	mesh.t.Helper()
 	var got []int
 	for range want {
@@ -39,43 +39,43 @@ func (mesh *testMesh) statuses(cookie *http.Cookie, address, path string, want .
 	}
 }
 
-func TestRateCountsUsersBySubjectAndOthersByAddress(t *testing.T) {
+func TestRateLimitCountsUsersBySubjectAndOthersByAddress(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: rateYAML, trusted: "127.0.0.0/8"})
-	mesh.statuses(nil, "192.0.2.1", "/", 200, 200, 429)
-	mesh.statuses(nil, "192.0.2.2", "/", 200)
-	mesh.statuses(nil, "2001:db8::1", "/", 200, 200)
-	mesh.statuses(nil, "2001:db8::2", "/", 429)
-	mesh.statuses(nil, "2001:db8:0:1::1", "/", 200)
-	mesh.statuses(mesh.ana(), "192.0.2.1", "/", 200, 200)
-	mesh.statuses(mesh.ana(), "192.0.2.3", "/", 429) // a new session, from a new address
-	mesh.statuses(nil, "192.0.2.3", "/", 200, 200)
+	mesh.expectStatuses(nil, "192.0.2.1", "/", 200, 200, 429)
+	mesh.expectStatuses(nil, "192.0.2.2", "/", 200)
+	mesh.expectStatuses(nil, "2001:db8::1", "/", 200, 200)
+	mesh.expectStatuses(nil, "2001:db8::2", "/", 429)
+	mesh.expectStatuses(nil, "2001:db8:0:1::1", "/", 200)
+	mesh.expectStatuses(mesh.ana(), "192.0.2.1", "/", 200, 200)
+	mesh.expectStatuses(mesh.ana(), "192.0.2.3", "/", 429) // a new session, from a new address
+	mesh.expectStatuses(nil, "192.0.2.3", "/", 200, 200)
 }
 
-func TestDeniedRequestsDoNotCountForTheRate(t *testing.T) {
+func TestDeniedRequestsDoNotCountTowardRateLimit(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: rateYAML, trusted: "127.0.0.0/8"})
 	for cookie, refused := range map[*http.Cookie]int{mesh.ana(): 403, nil: 401} {
-		mesh.statuses(cookie, "192.0.2.1", "/admin/", refused, refused, refused)
-		mesh.statuses(cookie, "192.0.2.1", "/", 200, 200, 429)
-		mesh.statuses(cookie, "192.0.2.1", "/admin/", refused)
+		mesh.expectStatuses(cookie, "192.0.2.1", "/admin/", refused, refused, refused)
+		mesh.expectStatuses(cookie, "192.0.2.1", "/", 200, 200, 429)
+		mesh.expectStatuses(cookie, "192.0.2.1", "/admin/", refused)
 	}
 }
 
-func TestApplyKeepsTheCountsOfARate(t *testing.T) {
+func TestRateLimitCountsSurviveConfigurationChange(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: rateYAML})
 	ana := mesh.ana()
-	mesh.statuses(ana, "", "/", 200, 200)
+	mesh.expectStatuses(ana, "", "/", 200, 200)
 
 	mesh.apply(settingsYAML + routesYAML + rateYAML + "title: Another\n")
-	mesh.statuses(ana, "", "/", 429)
+	mesh.expectStatuses(ana, "", "/", 429)
 
 	mesh.apply(settingsYAML + strings.Replace(rateYAML, "2/h", "3/h", 1))
-	mesh.statuses(ana, "", "/", 200, 429)
+	mesh.expectStatuses(ana, "", "/", 200, 429)
 
 	mesh.apply(settingsYAML + strings.Replace(rateYAML, "rate: 2/h", "", 1))
-	mesh.statuses(ana, "", "/", 200)
+	mesh.expectStatuses(ana, "", "/", 200)
 }
 
 func TestFirstRateRefusalIsRecordedAndOthersAreCounted(t *testing.T) {
@@ -87,10 +87,10 @@ func TestFirstRateRefusalIsRecordedAndOthersAreCounted(t *testing.T) {
 			cookie = mesh.ana()
 		}
 
-		mesh.statuses(cookie, "", "/", 200, 200)
-		mesh.statuses(cookie, "", "/", slices.Repeat([]int{429}, 20)...)
+		mesh.expectStatuses(cookie, "", "/", 200, 200)
+		mesh.expectStatuses(cookie, "", "/", slices.Repeat([]int{429}, 20)...)
 
-		records := slices.DeleteFunc(mesh.kind(audit.KindDecision, 2), func(r audit.Record) bool {
+		records := slices.DeleteFunc(mesh.awaitRecords(audit.KindDecision, 2), func(r audit.Record) bool {
 			return r.Decision == audit.Allow
 		})
 		mesh.refused.mu.Lock()
@@ -113,11 +113,11 @@ func TestFirstRateRefusalIsRecordedAndOthersAreCounted(t *testing.T) {
 	}
 }
 
-func TestBrowserLearnsWhenToTryAgain(t *testing.T) {
+func TestRateLimitResponseSaysWhenToRetry(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: rateYAML})
 	ana := mesh.ana()
-	mesh.statuses(ana, "", "/", 200, 200)
+	mesh.expectStatuses(ana, "", "/", 200, 200)
 
 	res := mesh.asBrowser(http.MethodGet, "limited.example.com", "Accept: text/html", ana)
 	for _, text := range []string{"Too many requests", "allows 2 requests per hour. Try again in ",
@@ -136,7 +136,7 @@ func TestBrowserLearnsWhenToTryAgain(t *testing.T) {
 
 // Only opening a connection counts toward the rate limit. The account check, the other region's decision
 // and later rechecks do not.
-func TestOpenConnectionOutlastsTheRate(t *testing.T) {
+func TestOpenConnectionIsUnaffectedByRateLimit(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, lineGateway, "us")
 	mesh.apply(mesh.yaml(gatewayYAML + "rate: 2/h\n"))

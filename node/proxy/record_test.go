@@ -12,7 +12,7 @@ import (
 )
 
 // recordsOf returns the audit records of the request that res answers.
-func (mesh *testMesh) of(res response) []audit.Record {
+func (mesh *testMesh) recordsOf(res response) []audit.Record {
 	mesh.auditLog.mu.Lock()
 	defer mesh.auditLog.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(mesh.auditLog.records), func(r audit.Record) bool {
@@ -20,20 +20,20 @@ func (mesh *testMesh) of(res response) []audit.Record {
 	})
 }
 
-func TestAShortRequestHasOneRecord(t *testing.T) {
+func TestShortRequestHasOneCombinedAuditRecord(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{asking: "127.0.0.0/8", app: short})
+	mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8", app: smallResponse})
 	cookie := mesh.ana()
 	for name, ask := range map[string]func() response{
 		"forwarded":       func() response { return mesh.get("billing.example.com", "/x", cookie) },
-		"asked about":     func() response { return mesh.ask(byParts("GET", "billing.example.com", "/x"), cookie, nil) },
+		"asked about":     func() response { return mesh.forwardAuth(byParts("GET", "billing.example.com", "/x"), cookie, nil) },
 		"without a body":  func() response { return mesh.do(mesh.request("HEAD", "billing.example.com", "/x", cookie)) },
 		"open to anybody": func() response { return mesh.get("open.example.com", "/x", nil) },
 	} {
 		mesh.eventually("one record of a request that is "+name, func() bool {
 			res := ask()
 			ask() // a second request on the same connection ensures that the first has finished
-			records := mesh.of(res)
+			records := mesh.recordsOf(res)
 			if len(records) != 1 { // the request took more than 25 ms on a busy machine, so try again
 				return false
 			}
@@ -46,12 +46,12 @@ func TestAShortRequestHasOneRecord(t *testing.T) {
 	}
 }
 
-func TestTwoRecordsWhereOneWouldNotBeTrue(t *testing.T) {
+func TestSlowOrTruncatedResponseGetsSeparateOutcomeRecord(t *testing.T) {
 	t.Parallel()
 	var mesh *testMesh
 	mesh = newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/slow" {
-			mesh.kind(audit.KindDecision, 1) // the decision is recorded without waiting for the response
+			mesh.awaitRecords(audit.KindDecision, 1) // the decision is recorded without waiting for the response
 			return
 		}
 		w.Header().Set("Content-Length", "10")
@@ -61,11 +61,11 @@ func TestTwoRecordsWhereOneWouldNotBeTrue(t *testing.T) {
 	})})
 
 	res := mesh.get("billing.example.com", "/slow", mesh.ana())
-	mesh.eventually("the slow request has both a decision and an outcome record", func() bool { return len(mesh.of(res)) == 2 })
-	if r := mesh.of(res); r[0].Status != 0 || r[1].Kind != audit.KindOutcome || r[1].Status != http.StatusOK {
+	mesh.eventually("the slow request has both a decision and an outcome record", func() bool { return len(mesh.recordsOf(res)) == 2 })
+	if r := mesh.recordsOf(res); r[0].Status != 0 || r[1].Kind != audit.KindOutcome || r[1].Status != http.StatusOK {
 		t.Errorf("records of the slow request = %+v, want a decision without a status, then an outcome with 200", r)
 	}
-	if r := mesh.of(res); r[1].Actor.Subject == "" || !reflect.DeepEqual(r[1].Actor, r[0].Actor) ||
+	if r := mesh.recordsOf(res); r[1].Actor.Subject == "" || !reflect.DeepEqual(r[1].Actor, r[0].Actor) ||
 		r[1].SourceIP != r[0].SourceIP || r[1].Path != "/slow" || r[1].Decision != "" {
 		t.Errorf("records of the slow request = %+v, want the outcome to repeat the user, source and path, but not the decision",
 			r)
@@ -79,21 +79,21 @@ func TestTwoRecordsWhereOneWouldNotBeTrue(t *testing.T) {
 	cut.Body.Close()
 
 	res = response{Response: cut}
-	mesh.eventually("the truncated response has a separate outcome record", func() bool { return len(mesh.of(res)) == 2 })
-	if r := mesh.of(res); r[1].Kind != audit.KindOutcome || r[1].BytesOut != 5 {
+	mesh.eventually("the truncated response has a separate outcome record", func() bool { return len(mesh.recordsOf(res)) == 2 })
+	if r := mesh.recordsOf(res); r[1].Kind != audit.KindOutcome || r[1].BytesOut != 5 {
 		t.Errorf("records of the truncated response = %+v, want an outcome with 5 bytes sent", r)
 	}
 }
 
-func TestOutcomeOfADeniedRequestIsNoSuccess(t *testing.T) {
+func TestOutcomeOfDeniedRequestIsNeitherSuccessNorRefusal(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	stranger, _ := mesh.signInAs("okta/strangers")
 
 	res := mesh.get("billing.example.com", "/", stranger)
-	mesh.eventually("the request has both a decision and an outcome record", func() bool { return len(mesh.of(res)) == 2 })
+	mesh.eventually("the request has both a decision and an outcome record", func() bool { return len(mesh.recordsOf(res)) == 2 })
 
-	records := mesh.of(res)
+	records := mesh.recordsOf(res)
 	decision, outcome := auditfacts.Of(&records[0]), auditfacts.Of(&records[1])
 	if decision.Refusals != 1 || outcome.Refusals != 0 || outcome.Result != auditfacts.Unknown {
 		t.Errorf("facts of the decision = %+v and of the outcome = %+v, want one refusal in the decision, and none with an Unknown result in the outcome",
@@ -101,7 +101,7 @@ func TestOutcomeOfADeniedRequestIsNoSuccess(t *testing.T) {
 	}
 }
 
-func TestThereIsNoRoomAnyMoreWhenTheAnswerComes(t *testing.T) {
+func TestSpoolFillingDuringRequestFollowsOnFailure(t *testing.T) {
 	t.Parallel()
 	for onFailure, want := range map[string]int{"refuse": http.StatusServiceUnavailable, "serve": http.StatusOK} {
 		t.Run(onFailure, func(t *testing.T) {
@@ -109,13 +109,13 @@ func TestThereIsNoRoomAnyMoreWhenTheAnswerComes(t *testing.T) {
 			var mesh *testMesh
 			mesh = newTestMesh(t, options{routes: durableRoutes("before_answer", onFailure),
 				app: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
-					mesh.auditLog.full(fault.New(fault.Exhausted, "no room"))
+					mesh.auditLog.rejectWith(fault.New(fault.Exhausted, "no room"))
 				})})
 			cookie := mesh.ana()
 			mesh.eventually("a request finishes without an audit record", func() bool {
-				mesh.auditLog.full(nil)
+				mesh.auditLog.rejectWith(nil)
 				res := mesh.get("billing.example.com", "/", cookie)
-				if len(mesh.of(res)) > 0 { // forwarding took more than 25 ms on a busy machine, so try again
+				if len(mesh.recordsOf(res)) > 0 { // forwarding took more than 25 ms on a busy machine, so try again
 					return false
 				}
 				mesh.auditLog.mu.Lock()

@@ -140,7 +140,7 @@ upstreams: [{url: http://APP, region: us-east}]
 allow: [{anyone: true}]
 `
 
-func TestAnotherRegionGetsTheRequestAsTheUserSentIt(t *testing.T) {
+func TestRelayToAnotherRegionPreservesRequest(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML, trusted: "127.0.0.1/32"}, "us")
 	r := mesh.request(http.MethodPost, "billing.example.com", "/a/%7Eb?x=1;y=2&&z", mesh.ana())
@@ -172,7 +172,7 @@ func TestAnotherRegionGetsTheRequestAsTheUserSentIt(t *testing.T) {
 		t.Errorf("X-Iapmesh-Region of the response = %q, want only us-east", got)
 	}
 
-	records := mesh.kind(audit.KindDecision, 2)
+	records := mesh.awaitRecords(audit.KindDecision, 2)
 	slices.SortFunc(records, func(a, b audit.Record) int { return strings.Compare(a.Region, b.Region) })
 	first, second := records[0], records[1]
 	if first.Region == "us-east" {
@@ -223,7 +223,7 @@ allow: [{groups: [okta/finance]}]
 `, serveGRPC(t), tcp.Addr())}, "us")
 
 	t.Run("gRPC", func(t *testing.T) {
-		callAll(t, dialGRPC(t, mesh.server.Listener.Addr().String()))
+		runGRPCInteropTests(t, dialGRPC(t, mesh.server.Listener.Addr().String()))
 	})
 	t.Run("upload", func(t *testing.T) {
 		r := mesh.request(http.MethodPut, "billing.example.com", "/upload?progress=100000", mesh.ana())
@@ -266,7 +266,7 @@ allow: [{groups: [okta/finance]}]
 	})
 }
 
-func TestAnotherNodeServesWhereOneCannot(t *testing.T) {
+func TestRequestsFailOverBetweenNodesAndRegions(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		upstreams string
@@ -339,7 +339,7 @@ editors: {groups: [okta/shop], hosts: [shop.example.net]}
 	}
 }
 
-func TestANodeThatCannotBeReachedIsReportedOnce(t *testing.T) {
+func TestUnreachableNodeIsReportedOnceForAllRoutes(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: strings.ReplaceAll(farRoutesYAML, "http://APP", "http://127.0.0.1:1")}, "us-1", "us-2")
 	down := "us-2"
@@ -358,7 +358,7 @@ func TestANodeThatCannotBeReachedIsReportedOnce(t *testing.T) {
 	}
 }
 
-func TestTheUserGetsTheAnswerOfTheOtherRegion(t *testing.T) {
+func TestFarRegionRefusalsAndRenewalsReachClient(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	cookie, sid := mesh.signInAs("okta/finance")
@@ -395,9 +395,9 @@ func TestTheUserGetsTheAnswerOfTheOtherRegion(t *testing.T) {
 
 // A compromised proxy can send anything, so the far node trusts it only for the client's address and the
 // request ID, and authenticates the user itself.
-func TestANodeIsBelievedOnlyAboutTheClient(t *testing.T) {
+func TestRelayingNodeIsTrustedOnlyForClientAddress(t *testing.T) {
 	t.Parallel()
-	mesh := newFarMesh(t, options{routes: farRoutesYAML, asking: "192.0.2.0/24"}, "us")
+	mesh := newFarMesh(t, options{routes: farRoutesYAML, ingresses: "192.0.2.0/24"}, "us")
 	client := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return mesh.dial(ctx, "us")
 	}}
@@ -442,7 +442,7 @@ func TestANodeIsBelievedOnlyAboutTheClient(t *testing.T) {
 
 // Otherwise a node could reach routes that are restricted to certain addresses, by forging the client's
 // address.
-func TestANodeReachesOnlyItsOwnRoutesInAnotherRegion(t *testing.T) {
+func TestNodeCanRelayOnlyRoutesInItsSelector(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	client := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
@@ -471,7 +471,7 @@ func TestANodeReachesOnlyItsOwnRoutesInAnotherRegion(t *testing.T) {
 }
 
 // Any client can label an upload as gRPC, and gRPC calls share a connection between the nodes.
-func TestCallsThatNobodyReadsStopNoOtherRequests(t *testing.T) {
+func TestUnreadGRPCUploadsDoNotBlockOtherRequests(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -521,7 +521,7 @@ allow: [{anyone: true}]
 	}
 }
 
-func TestACertificateCountsOnlyInTheRegionThatSeesIt(t *testing.T) {
+func TestClientCertificateIsValidOnlyInRegionThatVerifiesIt(t *testing.T) {
 	t.Parallel()
 	bundle, issue := svids(t)
 	mesh := newFarMesh(t, options{routes: strings.Replace(`---

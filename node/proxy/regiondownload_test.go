@@ -35,7 +35,7 @@ func TestSlowDownloadsFromAnotherRegionAreShed(t *testing.T) {
 	admit()
 
 	mesh.eventually("a download is shed", func() bool {
-		return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 1), func(r audit.Record) bool {
+		return slices.ContainsFunc(mesh.awaitRecords(audit.KindOutcome, 1), func(r audit.Record) bool {
 			return r.Reason == peerpool.ErrShed.Error()
 		})
 	})
@@ -47,5 +47,5 @@ func TestSlowDownloadsFromAnotherRegionAreShed(t *testing.T) {
 	}
 
 	cancel()
-	mesh.releasesAll(mesh.front, memory)
+	mesh.waitForFreeMemory(mesh.front, memory)
 }

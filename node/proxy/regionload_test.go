@@ -13,7 +13,7 @@ import (
 
 // One connection between two nodes carries at most 250 concurrent requests, so 600 need several
 // connections.
-func TestManyRequestsToAnotherRegionAtOnce(t *testing.T) {
+func TestConcurrentRequestsToAnotherRegionExceedOneConnection(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -50,17 +50,17 @@ func TestManyRequestsToAnotherRegionAtOnce(t *testing.T) {
 	users.Wait()
 }
 
-func TestNoRequestFailsWhenANodeOfTheOtherRegionStops(t *testing.T) {
+func TestNoRequestFailsWhenFarNodeStops(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us-1", "us-2")
 
-	over := make(chan struct{})
+	done := make(chan struct{})
 	var users sync.WaitGroup
 	for range 4 {
 		users.Go(func() {
 			for {
 				select {
-				case <-over:
+				case <-done:
 					return
 				default:
 				}
@@ -82,6 +82,6 @@ func TestNoRequestFailsWhenANodeOfTheOtherRegionStops(t *testing.T) {
 	for range 20 {
 		mesh.get("prefix.example.com", "/outside/", nil).echo(t)
 	}
-	close(over)
+	close(done)
 	users.Wait()
 }

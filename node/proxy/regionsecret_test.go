@@ -26,7 +26,7 @@ hosts: [orders.example.com]
 allow: [{anyone: true}]
 `
 
-func TestTheProxyOfTheApplicationAddsTheSecretOfItsRegion(t *testing.T) {
+func TestUpstreamRegionProxyAddsItsRegionalSecret(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: ordersYAML + `upstreams: [{url: http://APP, region: us-east}]
 secret_headers: {X-Token: orders}
@@ -53,7 +53,7 @@ secret_headers: {X-Token: orders}
 
 // The request is first sent to the proxy in us-east, which is down. ap-south has no proxy, so the near node
 // connects to that upstream itself.
-func TestFailoverFromANodeToAnApplicationAddsTheSecrets(t *testing.T) {
+func TestFailoverToDirectUpstreamAddsSecretHeaders(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ group, value, want string }{
 		"it has the secret":      {"assert/eu-west/_", "deploy", "deploy"},

@@ -19,7 +19,7 @@ import (
 )
 
 // rawResponseApp returns an application that answers every request with exactly the given bytes.
-func says(t *testing.T, answer string) http.Handler {
+func rawResponseApp(t *testing.T, answer string) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		c, _, err := http.NewResponseController(w).Hijack()
 		if err != nil {
@@ -31,9 +31,9 @@ func says(t *testing.T, answer string) http.Handler {
 	})
 }
 
-func TestAnInterimAnswerHasItsOwnHeaders(t *testing.T) {
+func TestInformationalResponseHasItsOwnHeaders(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{app: says(t, "HTTP/1.1 103 Early Hints\r\nLink: </a>\r\nConnection: X-Hop\r\n"+
+	mesh := newTestMesh(t, options{app: rawResponseApp(t, "HTTP/1.1 103 Early Hints\r\nLink: </a>\r\nConnection: X-Hop\r\n"+
 		"X-Hop: 1\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")})
 	front := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Connection", "close") // as a node does when it is about to stop
@@ -67,14 +67,14 @@ func TestAnInterimAnswerHasItsOwnHeaders(t *testing.T) {
 			!res.Close, res.Header)
 	}
 
-	if status, _ := mesh.raw("GET / HTTP/1.0\r\nHost: open.example.com\r\n\r\n"); status != http.StatusOK {
+	if status, _ := mesh.sendRaw("GET / HTTP/1.0\r\nHost: open.example.com\r\n\r\n"); status != http.StatusOK {
 		t.Errorf("status for an HTTP/1.0 client = %d, want 200", status)
 	}
 }
 
 // The HTTP/2 server may still be reading the header map after the client has disconnected. Modifying the
 // map at that point would crash the whole process.
-func TestAClientThatLeavesAtAnInterimAnswerDoesNoHarm(t *testing.T) {
+func TestClientDisconnectDuringEarlyHintsDoesNotCrash(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -105,10 +105,10 @@ func TestAClientThatLeavesAtAnInterimAnswerDoesNoHarm(t *testing.T) {
 
 // With nosniff, a browser would trust a Content-Type that the proxy guessed, and could run a script from an
 // uploaded file.
-func TestNobodyGuessesTheTypeOfAnAnswer(t *testing.T) {
+func TestProxyDoesNotSniffContentType(t *testing.T) {
 	t.Parallel()
 	for _, http2 := range []bool{false, true} {
-		mesh := newTestMesh(t, options{http2: http2, app: says(t, "HTTP/1.1 200 OK\r\n"+
+		mesh := newTestMesh(t, options{http2: http2, app: rawResponseApp(t, "HTTP/1.1 200 OK\r\n"+
 			"X-Content-Type-Options: nosniff\r\nContent-Length: 17\r\n\r\n<script></script>")})
 		if res := mesh.get("open.example.com", "/", nil); res.body != "<script></script>" ||
 			res.Header["Content-Type"] != nil {
@@ -118,9 +118,9 @@ func TestNobodyGuessesTheTypeOfAnAnswer(t *testing.T) {
 	}
 }
 
-func TestATrailerMayHaveTheNameOfAHeader(t *testing.T) {
+func TestTrailerMayShareNameWithHeader(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{app: says(t, "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-Sum\r\n"+
+	mesh := newTestMesh(t, options{app: rawResponseApp(t, "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-Sum\r\n"+
 		"X-Sum: 0\r\n\r\n2\r\nok\r\n0\r\nX-Sum: 1\r\n\r\n")})
 	res := mesh.get("open.example.com", "/", nil)
 	if diff := cmp.Diff(http.Header{"X-Sum": {"1"}}, res.Trailer); diff != "" || res.Header.Get("X-Sum") != "0" {
@@ -128,15 +128,15 @@ func TestATrailerMayHaveTheNameOfAHeader(t *testing.T) {
 	}
 }
 
-func TestAStatusThatHTTPDoesNotHaveIsNoAnswer(t *testing.T) {
+func TestInvalidUpstreamStatusBecomesBadGateway(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{app: says(t, "HTTP/1.1 099 Odd\r\nContent-Length: 0\r\n\r\n")})
+	mesh := newTestMesh(t, options{app: rawResponseApp(t, "HTTP/1.1 099 Odd\r\nContent-Length: 0\r\n\r\n")})
 	if res := mesh.get("open.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
 		t.Errorf("response = %d %s, want 502", res.StatusCode, res.body)
 	}
 }
 
-func TestAnApplicationGetsWhatAWebSocketSentEarly(t *testing.T) {
+func TestWebSocketDataSentBeforeUpgradeIsForwarded(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		c, rw, err := http.NewResponseController(w).Hijack()

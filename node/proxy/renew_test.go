@@ -50,10 +50,10 @@ func (mesh *testMesh) renewable(age time.Duration, err error, groups ...string) 
 	return append(written.Result().Cookies(), &http.Cookie{Name: session.RenewalCookie, Value: "S1.secret"}), next
 }
 
-func TestATokenIsRenewedWithoutTheUserNoticing(t *testing.T) {
+func TestSessionTokenIsRenewedTransparently(t *testing.T) {
 	t.Parallel()
-	over := fault.New(fault.Unauthenticated, "the sign-in is over")
-	down := fault.New(fault.Unavailable, "no leader")
+	signInEnded := fault.New(fault.Unauthenticated, "the sign-in is over")
+	noLeader := fault.New(fault.Unavailable, "no leader")
 
 	for name, tc := range map[string]struct {
 		age      time.Duration // age of the token, which is valid for an hour
@@ -66,21 +66,21 @@ func TestATokenIsRenewedWithoutTheUserNoticing(t *testing.T) {
 	}{
 		"young":                          {10 * time.Minute, nil, "GET", true, "", 200, false},
 		"past the middle":                {40 * time.Minute, nil, "GET", true, "", 200, true},
-		"past the middle, no leader":     {40 * time.Minute, down, "GET", true, "", 200, false},
+		"past the middle, no leader":     {40 * time.Minute, noLeader, "GET", true, "", 200, false},
 		"for a shared cache":             {40 * time.Minute, nil, "GET", true, "public, max-age=60", 200, false},
 		"for a shared cache, by s-max":   {40 * time.Minute, nil, "GET", true, "S-MaxAge=60", 200, false},
 		"nearly over":                    {58 * time.Minute, nil, "POST", false, "", 200, true},
 		"over":                           {3 * time.Hour, nil, "GET", true, "", 200, true},
 		"over, a form is sent":           {3 * time.Hour, nil, "POST", true, "", 200, true},
-		"over, and so is the sign-in":    {3 * time.Hour, over, "POST", true, "", 401, false},
-		"over, and no leader":            {3 * time.Hour, down, "GET", false, "", 503, false},
-		"over, no leader, a form":        {3 * time.Hour, down, "POST", true, "", 503, false},
-		"over, no leader, a link":        {3 * time.Hour, down, "GET", true, "", 302, false},
+		"over, and so is the sign-in":    {3 * time.Hour, signInEnded, "POST", true, "", 401, false},
+		"over, and no leader":            {3 * time.Hour, noLeader, "GET", false, "", 503, false},
+		"over, no leader, a form":        {3 * time.Hour, noLeader, "POST", true, "", 503, false},
+		"over, no leader, a link":        {3 * time.Hour, noLeader, "GET", true, "", 302, false},
 		"over, and the leader is busy":   {3 * time.Hour, fault.New(fault.Exhausted, "busy"), "GET", false, "", 503, false},
-		"the sign-in is over, a link":    {40 * time.Minute, over, "GET", true, "", 302, false},
-		"the sign-in is over, a script":  {40 * time.Minute, over, "GET", false, "", 200, false},
-		"the sign-in is over, a form":    {40 * time.Minute, over, "POST", true, "", 200, false},
-		"over, and the provider decides": {3 * time.Hour, over, "GET", true, "", 302, false},
+		"the sign-in is over, a link":    {40 * time.Minute, signInEnded, "GET", true, "", 302, false},
+		"the sign-in is over, a script":  {40 * time.Minute, signInEnded, "GET", false, "", 200, false},
+		"the sign-in is over, a form":    {40 * time.Minute, signInEnded, "POST", true, "", 200, false},
+		"over, and the provider decides": {3 * time.Hour, signInEnded, "GET", true, "", 302, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -112,7 +112,7 @@ func TestATokenIsRenewedWithoutTheUserNoticing(t *testing.T) {
 
 // A revoked session is refused without waiting for the leader, and gets no new token from a leader that
 // does not know about the revocation yet.
-func TestARevokedSessionIsNotRenewed(t *testing.T) {
+func TestRevokedSessionIsNotRenewed(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	cookies, _ := mesh.renewable(10*time.Minute, nil)
@@ -126,7 +126,7 @@ func TestARevokedSessionIsNotRenewed(t *testing.T) {
 	}
 }
 
-func TestWhoMustSignInAgainIsToldHow(t *testing.T) {
+func TestUnauthorizedResponseExplainsHowToSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 
@@ -157,7 +157,7 @@ func TestUncheckedSessionIsNotReportedAsEnded(t *testing.T) {
 		time.Minute:      http.StatusUnauthorized, // only a new sign-in helps
 	} {
 		start := func(http2 bool) (*testMesh, string) {
-			mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8", http2: http2,
+			mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8", http2: http2,
 				age: func() (time.Duration, bool) { return outage, true }})
 			cookies, _ := mesh.renewable(3*time.Hour, fault.New(fault.Unavailable, "no leader"))
 			return mesh, cookies[0].Name + "=" + cookies[0].Value + "; " + cookies[1].String()
@@ -189,14 +189,14 @@ func TestUncheckedSessionIsNotReportedAsEnded(t *testing.T) {
 		}
 
 		withCookies := map[string]string{"Cookie": cookies}
-		check("nginx", mesh.ask(byURL(http.MethodGet, host, "/"), nil, withCookies))
-		check("Traefik", mesh.ask(byParts(http.MethodGet, host, "/"), nil, withCookies))
-		if res := mesh.ask(byParts(http.MethodGet, "logs.example.com", "/"), nil, withCookies); res.StatusCode/100 != 2 {
+		check("nginx", mesh.forwardAuth(byURL(http.MethodGet, host, "/"), nil, withCookies))
+		check("Traefik", mesh.forwardAuth(byParts(http.MethodGet, host, "/"), nil, withCookies))
+		if res := mesh.forwardAuth(byParts(http.MethodGet, "logs.example.com", "/"), nil, withCookies); res.StatusCode/100 != 2 {
 			t.Errorf("public route after an outage of %s: status %d, want 2xx", outage, res.StatusCode)
 		}
 
 		mesh, cookies = start(true)
-		if got := status(mesh.envoyAsks(http.MethodGet, host, "/", false, "cookie: "+cookies)); got != want {
+		if got := envoyStatus(mesh.envoyAuthCheck(http.MethodGet, host, "/", false, "cookie: "+cookies)); got != want {
 			t.Errorf("Envoy after %s: status %d, want %d", outage, got, want)
 		}
 	}

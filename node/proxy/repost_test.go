@@ -149,7 +149,7 @@ func TestSecondPostWithoutSessionOffersSignIn(t *testing.T) {
 	}
 }
 
-func TestFormSizes(t *testing.T) {
+func TestRepostedFormIsLimitedToOneMiB(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes(), http2: true})
 	value := strings.Repeat("x", 1<<20-2)
@@ -220,7 +220,7 @@ func TestSlowFormTimesOut(t *testing.T) {
 // An ingress does not pass the form to the proxy, and treats any 2xx response as permission to forward it.
 func TestFormBehindIngressIsRefused(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: repostRoutes(), asking: "127.0.0.0/8", http2: true})
+	mesh := newTestMesh(t, options{routes: repostRoutes(), ingresses: "127.0.0.0/8", http2: true})
 	lines := strings.Split(strings.TrimSpace(fromProvider), "\n")
 	headers := map[string]string{}
 	for _, line := range lines {
@@ -229,21 +229,21 @@ func TestFormBehindIngressIsRefused(t *testing.T) {
 	}
 
 	for _, describe := range []func(method, host, uri string) map[string]string{byURL, byParts} {
-		res := mesh.ask(describe(http.MethodPost, "wiki.example.com", "/acs"), nil, headers)
+		res := mesh.forwardAuth(describe(http.MethodPost, "wiki.example.com", "/acs"), nil, headers)
 		if res.StatusCode != http.StatusForbidden || !strings.Contains(res.body, "behind an ingress") {
 			t.Errorf("form behind an ingress: status %d, body %s; want 403 with \"behind an ingress\"",
 				res.StatusCode, res.body)
 		}
-		res = mesh.ask(describe(http.MethodPost, "wiki.example.com", "/public"), nil, headers)
+		res = mesh.forwardAuth(describe(http.MethodPost, "wiki.example.com", "/public"), nil, headers)
 		if res.StatusCode != http.StatusOK {
 			t.Errorf("status of a public path = %d, want 200", res.StatusCode)
 		}
 	}
 
-	answer := mesh.envoyAsks(http.MethodPost, "wiki.example.com", "/acs", true, lines...)
+	answer := mesh.envoyAuthCheck(http.MethodPost, "wiki.example.com", "/acs", true, lines...)
 	body := answer.GetDeniedResponse().GetBody()
-	if status(answer) != http.StatusForbidden || !strings.Contains(body, "behind an ingress") {
-		t.Errorf("form behind Envoy: status %d, body %s; want 403 with \"behind an ingress\"", status(answer), body)
+	if envoyStatus(answer) != http.StatusForbidden || !strings.Contains(body, "behind an ingress") {
+		t.Errorf("form behind Envoy: status %d, body %s; want 403 with \"behind an ingress\"", envoyStatus(answer), body)
 	}
 }
 

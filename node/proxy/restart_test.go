@@ -18,37 +18,37 @@ import (
 )
 
 // stoppableProxy is a proxy that runs on a draining listener, as it does in a node.
-type stoppable struct {
+type stoppableProxy struct {
 	*drain.Listener
-	refuses chan struct{} // closed when the proxy stops accepting connections
-	once    sync.Once
-	stop    func(delay time.Duration) error
+	stoppedAccepting chan struct{} // closed when the proxy stops accepting connections
+	once             sync.Once
+	stop             func(delay time.Duration) error
 }
 
-func (mesh *testMesh) startStoppable(t *testing.T) *stoppable {
+func (mesh *testMesh) startStoppable(t *testing.T) *stoppableProxy {
 	t.Helper()
 	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := &stoppable{Listener: drain.NewListener(l), refuses: make(chan struct{})}
+	s := &stoppableProxy{Listener: drain.NewListener(l), stoppedAccepting: make(chan struct{})}
 	s.stop = mesh.serveOn(t, s)
 	return s
 }
 
-func (s *stoppable) StopAccepting() {
+func (s *stoppableProxy) StopAccepting() {
 	s.Listener.StopAccepting()
-	s.once.Do(func() { close(s.refuses) })
+	s.once.Do(func() { close(s.stoppedAccepting) })
 }
 
-func (s *stoppable) Close() error {
+func (s *stoppableProxy) Close() error {
 	s.StopAccepting()
 	return s.Listener.Close()
 }
 
 // beginStop starts to stop the proxy and returns once it refuses connections. The test's cleanup waits
 // until the proxy has stopped.
-func (s *stoppable) beginsToStop(t *testing.T, delay time.Duration) {
+func (s *stoppableProxy) beginStop(t *testing.T, delay time.Duration) {
 	stopped := make(chan error, 1)
 	go func() { stopped <- s.stop(delay) }()
 	t.Cleanup(func() {
@@ -56,17 +56,17 @@ func (s *stoppable) beginsToStop(t *testing.T, delay time.Duration) {
 			t.Error(err)
 		}
 	})
-	<-s.refuses
+	<-s.stoppedAccepting
 }
 
 // singleConnClient is a client with one HTTP/1.1 connection. It never retries a request.
-type oneConnection struct {
+type singleConnClient struct {
 	t *testing.T
 	net.Conn
-	answers *bufio.Reader
+	responses *bufio.Reader
 }
 
-func (s *stoppable) connect(t *testing.T) *oneConnection {
+func (s *stoppableProxy) connect(t *testing.T) *singleConnClient {
 	t.Helper()
 	c, err := (&tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true}}).DialContext(t.Context(), "tcp",
 		s.Addr().String())
@@ -74,10 +74,10 @@ func (s *stoppable) connect(t *testing.T) *oneConnection {
 		t.Fatal(err)
 	}
 	context.AfterFunc(t.Context(), func() { c.Close() })
-	return &oneConnection{t, c, bufio.NewReader(c)}
+	return &singleConnClient{t, c, bufio.NewReader(c)}
 }
 
-func (c *oneConnection) send(path string) {
+func (c *singleConnClient) send(path string) {
 	c.t.Helper()
 	const request = "POST %s HTTP/1.1\r\nHost: open.example.com\r\nContent-Length: 8\r\n\r\nan order"
 	if _, err := fmt.Fprintf(c, request, path); err != nil {
@@ -86,9 +86,9 @@ func (c *oneConnection) send(path string) {
 }
 
 // head reads the status line and headers of the next response, which must be a 200.
-func (c *oneConnection) head() *http.Response {
+func (c *singleConnClient) head() *http.Response {
 	c.t.Helper()
-	res, err := http.ReadResponse(c.answers, nil)
+	res, err := http.ReadResponse(c.responses, nil)
 	if err != nil || res.StatusCode != http.StatusOK {
 		c.t.Fatalf("read the response: got %v, error %v; want status 200", res, err)
 	}
@@ -96,7 +96,7 @@ func (c *oneConnection) head() *http.Response {
 }
 
 // finish reads the body of a response, and reports whether the connection may be reused.
-func (c *oneConnection) finish(res *http.Response) (reusable bool) {
+func (c *singleConnClient) finish(res *http.Response) (reusable bool) {
 	c.t.Helper()
 	defer res.Body.Close()
 	if _, err := io.Copy(io.Discard, res.Body); err != nil {
@@ -105,7 +105,7 @@ func (c *oneConnection) finish(res *http.Response) (reusable bool) {
 	return !res.Close
 }
 
-func (c *oneConnection) post() (reusable bool) {
+func (c *singleConnClient) post() (reusable bool) {
 	c.t.Helper()
 	c.send("/")
 	return c.finish(c.head())
@@ -113,12 +113,12 @@ func (c *oneConnection) post() (reusable bool) {
 
 // The stop delay is too short for any request, so a connection stays open only because its client may still
 // use it.
-func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
+func TestStoppingNodeAnswersNextRequestOnOpenConnection(t *testing.T) {
 	t.Parallel()
 	const delay = time.Nanosecond
 	// start runs a proxy whose application blocks until release is called: before it responds at /slow, and
 	// after it has sent the headers at /download.
-	start := func(t *testing.T) (node *stoppable, waits <-chan struct{}, release func()) {
+	start := func(t *testing.T) (node *stoppableProxy, waits <-chan struct{}, release func()) {
 		t.Parallel()
 		waiting, released := make(chan struct{}), make(chan struct{})
 		mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -140,7 +140,7 @@ func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 	t.Run("a new connection", func(t *testing.T) {
 		node, _, _ := start(t)
 		c := node.connect(t)
-		node.beginsToStop(t, 0)
+		node.beginStop(t, 0)
 		c.post()
 	})
 
@@ -148,7 +148,7 @@ func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 		node, _, _ := start(t)
 		c := node.connect(t)
 		c.post()
-		node.beginsToStop(t, delay)
+		node.beginStop(t, delay)
 		c.post()
 	})
 
@@ -157,7 +157,7 @@ func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 		c := node.connect(t)
 		c.send("/download")
 		download := c.head()
-		node.beginsToStop(t, delay)
+		node.beginStop(t, delay)
 		release()
 		if c.finish(download) {
 			c.post()
@@ -169,7 +169,7 @@ func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 		slow, other := node.connect(t), node.connect(t)
 		slow.send("/slow")
 		<-waits
-		node.beginsToStop(t, delay)
+		node.beginStop(t, delay)
 		for other.post() { // until the proxy's responses close their connections
 		}
 		release()
@@ -184,7 +184,7 @@ func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
-	var nodes [2]atomic.Pointer[stoppable]
+	var nodes [2]atomic.Pointer[stoppableProxy]
 	for i := range nodes {
 		nodes[i].Store(mesh.startStoppable(t))
 	}
@@ -194,7 +194,7 @@ func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 			for i := range nodes {
 				node := nodes[i].Load()
 				select {
-				case <-node.refuses: // another test may have its port by now
+				case <-node.stoppedAccepting: // another test may have its port by now
 				default:
 					if c, err := new(net.Dialer).DialContext(ctx, network, node.Addr().String()); err == nil {
 						return c, nil
@@ -206,14 +206,14 @@ func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 	}
 
 	var sent, failed atomic.Int64
-	var over atomic.Bool
+	var restartsDone atomic.Bool
 	var clients sync.WaitGroup
 	for i := range 6 {
 		transport := &http.Transport{DialContext: dial, ForceAttemptHTTP2: i%3 == 0,
 			TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}
 		t.Cleanup(transport.CloseIdleConnections)
 		clients.Go(func() {
-			for !over.Load() {
+			for !restartsDone.Load() {
 				r := mesh.request(http.MethodPost, "open.example.com", "/", nil)
 				r.URL.Scheme, r.ContentLength = "https", 8
 				r.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(strings.NewReader("an order")), nil }
@@ -242,7 +242,7 @@ func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 		nodes[i%2].Store(mesh.startStoppable(t))
 	}
 
-	over.Store(true)
+	restartsDone.Store(true)
 	clients.Wait()
 	t.Logf("%d requests, %d failed", sent.Load(), failed.Load())
 }

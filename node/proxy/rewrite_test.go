@@ -31,7 +31,7 @@ host: grafana.corp.example
 allow: [{anyone: true}]
 `
 
-func TestAnApplicationGetsTheHostOfItsRoute(t *testing.T) {
+func TestUpstreamHostHeaderFollowsRouteSetting(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: hostsYAML})
 	_, port, _ := strings.Cut(mesh.app.Listener.Addr().String(), ":")
@@ -50,7 +50,7 @@ func TestAnApplicationGetsTheHostOfItsRoute(t *testing.T) {
 	}
 }
 
-func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
+func TestUpstreamAddressesInResponseHeadersAreRewritten(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: hostsYAML, app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for _, name := range []string{"Location", "Content-Location", "Set-Cookie"} {
@@ -120,7 +120,7 @@ func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
 }
 
 // nginx and Apache refuse a WebDAV Destination header whose scheme or host is not their own.
-func TestAnApplicationFindsItselfInDestination(t *testing.T) {
+func TestDestinationHeaderIsRewrittenForUpstream(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: hostsYAML})
 

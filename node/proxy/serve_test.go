@@ -89,7 +89,7 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	shown := func(name string) *x509.Certificate {
+	servedCertificate := func(name string) *x509.Certificate {
 		t.Helper()
 		found, err := c.GetCertificate(&tls.ClientHelloInfo{ServerName: name})
 		if err != nil {
@@ -103,27 +103,27 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 		"other.example.com": "wild", "auth.example.com": "first",
 		"a.b.example.com": "first", "example.com": "first", "": "first", "evil.org": "first",
 	} {
-		if got := shown(name).Subject.CommonName; got != want {
+		if got := servedCertificate(name).Subject.CommonName; got != want {
 			t.Errorf("certificate for %q = %s, want %s", name, got, want)
 		}
 	}
 
-	before := shown("billing.example.com").SerialNumber
-	if err := c.Reload(); err != nil || shown("billing.example.com").SerialNumber != before {
+	before := servedCertificate("billing.example.com").SerialNumber
+	if err := c.Reload(); err != nil || servedCertificate("billing.example.com").SerialNumber != before {
 		t.Errorf("Reload of unchanged files: error %v; want no error and the same certificate", err)
 	}
 
 	writePair(t, dir, "exact", "billing.example.com", "more.example.com")
-	if err := c.Reload(); err != nil || shown("billing.example.com").SerialNumber.Cmp(before) == 0 ||
-		shown("more.example.com").Subject.CommonName != "exact" {
+	if err := c.Reload(); err != nil || servedCertificate("billing.example.com").SerialNumber.Cmp(before) == 0 ||
+		servedCertificate("more.example.com").Subject.CommonName != "exact" {
 		t.Errorf("Reload after the files changed: error %v; want no error and the new certificate for both names", err)
 	}
 
 	if err := os.WriteFile(files[2].KeyFile, []byte("half a key"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	before = shown("billing.example.com").SerialNumber
-	if err := c.Reload(); err == nil || shown("billing.example.com").SerialNumber.Cmp(before) != 0 {
+	before = servedCertificate("billing.example.com").SerialNumber
+	if err := c.Reload(); err == nil || servedCertificate("billing.example.com").SerialNumber.Cmp(before) != 0 {
 		t.Errorf("Reload with a corrupt key: error %v; want an error and the previous certificate", err)
 	}
 
@@ -241,7 +241,7 @@ func TestRunServesHTTPSUntilItIsStopped(t *testing.T) {
 	}
 }
 
-func TestRunChecksUpstreams(t *testing.T) {
+func TestRunSendsHealthChecksToUpstreams(t *testing.T) {
 	t.Parallel()
 	asked := make(chan string, 100)
 	mesh := newTestMesh(t, options{routes: strings.Replace(routesYAML, "name: open\n", "name: open\nhealth: /healthz\n", 1),
@@ -268,7 +268,7 @@ func TestRunChecksUpstreams(t *testing.T) {
 }
 
 // Browsers send all requests for a host over one HTTP/2 connection.
-func TestAnUploadThatWaitsDoesNotStopOthers(t *testing.T) {
+func TestStalledUploadDoesNotBlockOtherUploads(t *testing.T) {
 	t.Parallel()
 	slow := httptest.NewUnstartedServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		<-r.Context().Done()
@@ -307,9 +307,9 @@ allow: [{anyone: true}]
 		return nil
 	}
 
-	stuck, over := make(chan struct{}), make(chan struct{})
+	stuck, uploadEnded := make(chan struct{}), make(chan struct{})
 	go func() {
-		defer close(over)
+		defer close(uploadEnded)
 		_ = upload("slow.example.com", &zeros{after: 2 << 20, reached: stuck}) // ends with ctx
 	}()
 	<-stuck
@@ -318,7 +318,7 @@ allow: [{anyone: true}]
 	}
 
 	cancel()
-	<-over
+	<-uploadEnded
 	if err := stop(0); err != nil {
 		t.Error(err)
 	}
@@ -342,7 +342,7 @@ func (z *zeros) Read(b []byte) (int, error) {
 
 // The HTTP server no longer tracks a hijacked WebSocket connection, but it must still be closed when the
 // node stops.
-func TestStoppingEndsWebSockets(t *testing.T) {
+func TestStoppingNodeClosesWebSockets(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	address, stop := mesh.serve(t)
@@ -434,7 +434,7 @@ func (mesh *testMesh) tryH2(fields []hpack.HeaderField) (status string, answered
 	}
 }
 
-func TestHTTP2RequestLines(t *testing.T) {
+func TestHTTP2AuthorityAndPathAreValidated(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{http2: true})
 
@@ -470,7 +470,7 @@ func TestHTTP2RequestLines(t *testing.T) {
 	}
 }
 
-func TestMetricsAndRate(t *testing.T) {
+func TestProxyReportsMetricsAndRequestRate(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	registry := prometheus.NewRegistry()
@@ -493,7 +493,7 @@ func TestMetricsAndRate(t *testing.T) {
 	serve := func(host string) {
 		r := mesh.request(http.MethodGet, host, "/", nil)
 		r.RequestURI, r.RemoteAddr = "/", "127.0.0.1:5"
-		p.ServeHTTP(&nowhere{header: http.Header{}}, r)
+		p.ServeHTTP(&discardWriter{header: http.Header{}}, r)
 	}
 	for range 20 {
 		serve("open.example.com")
@@ -554,13 +554,13 @@ func TestMetricsAndRate(t *testing.T) {
 }
 
 // discardWriter is an http.ResponseWriter that discards the response.
-type nowhere struct{ header http.Header }
+type discardWriter struct{ header http.Header }
 
-func (n *nowhere) Header() http.Header         { return n.header }
-func (n *nowhere) Write(b []byte) (int, error) { return len(b), nil }
-func (n *nowhere) WriteHeader(int)             {}
+func (n *discardWriter) Header() http.Header         { return n.header }
+func (n *discardWriter) Write(b []byte) (int, error) { return len(b), nil }
+func (n *discardWriter) WriteHeader(int)             {}
 
-func TestAProxyWithoutItsPartsIsNotMade(t *testing.T) {
+func TestNewRejectsConfigWithoutRequiredFields(t *testing.T) {
 	t.Parallel()
 	_, err := proxy.New(proxy.Config{Node: "eu", Verifier: session.NewVerifier(session.Config{})})
 	for _, field := range []string{"Region", "Views", "Live", "Issuer", "Spool", "Refusals", "SignIn"} {

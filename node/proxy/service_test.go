@@ -48,16 +48,16 @@ allow: [{services: [ci]}]
 `
 
 // serviceFixture is a test mesh together with the credentials of the service ci.
-type services struct {
+type serviceFixture struct {
 	*testMesh
 	yaml     string
 	key      keyring.ProvisioningSecret
 	platform *ecdsa.PrivateKey
 }
 
-func newServices(t testing.TB, o options) *services {
+func newServiceFixture(t testing.TB, o options) *serviceFixture {
 	t.Helper()
-	s := &services{}
+	s := &serviceFixture{}
 	var err error
 	if s.platform, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader); err != nil {
 		t.Fatal(err)
@@ -83,7 +83,7 @@ func newServices(t testing.TB, o options) *services {
 	return s
 }
 
-func (s *services) editKey(change func(*keyring.Key)) {
+func (s *serviceFixture) editKey(change func(*keyring.Key)) {
 	s.commit(func(c *keyring.Contents) {
 		k := keyring.Key{}
 		if have := c.Keys[s.key.ID()]; have != nil {
@@ -94,7 +94,7 @@ func (s *services) editKey(change func(*keyring.Key)) {
 	})
 }
 
-func (s *services) block(subject string) {
+func (s *serviceFixture) block(subject string) {
 	s.commit(func(c *keyring.Contents) {
 		c.Revocations[keyring.RevokeSubject][subject] = &keyring.Revocation{Kind: keyring.RevokeSubject, Value: subject,
 			Revision: s.at, At: s.now, Block: true}
@@ -102,7 +102,7 @@ func (s *services) block(subject string) {
 }
 
 // keyToken returns a token signed with the service's key.
-func (s *services) signed(host string, issued time.Time) string {
+func (s *serviceFixture) keyToken(host string, issued time.Time) string {
 	s.t.Helper()
 	token, err := service.SignToken(s.key, host, issued, issued.Add(time.Hour))
 	if err != nil {
@@ -112,7 +112,7 @@ func (s *services) signed(host string, issued time.Time) string {
 }
 
 // platformToken returns a token issued by the CI platform.
-func (s *services) issued(host, repository string) string {
+func (s *serviceFixture) platformToken(host, repository string) string {
 	s.t.Helper()
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256,
 		Key: jose.JSONWebKey{Key: s.platform, KeyID: "k"}}, nil)
@@ -137,19 +137,19 @@ func (s *services) issued(host, repository string) string {
 	return token
 }
 
-func (s *services) call(method, host, authorization string, cookie *http.Cookie) response {
+func (s *serviceFixture) call(method, host, authorization string, cookie *http.Cookie) response {
 	s.t.Helper()
 	r := s.request(method, host, "/", cookie)
 	r.Header.Set("Authorization", authorization)
 	return s.do(r)
 }
 
-func TestApplicationsAndRecordsKnowAServiceLikeAUser(t *testing.T) {
+func TestServiceIdentityReachesApplicationAndAuditLog(t *testing.T) {
 	t.Parallel()
-	s := newServices(t, options{})
+	s := newServiceFixture(t, options{})
 	const host = "shop.example.com"
 
-	for name, token := range map[string]string{"key": s.signed(host, s.now), "platform": s.issued(host, "shop")} {
+	for name, token := range map[string]string{"key": s.keyToken(host, s.now), "platform": s.platformToken(host, "shop")} {
 		for _, authorization := range []string{"Bearer " + token, basic(token)} {
 			e := s.call(http.MethodGet, host, authorization, nil).echo(t)
 			if e.Headers.Get("X-Forwarded-User") != "service/ci" || e.Headers.Get("X-Forwarded-Groups") != "service/builds" ||
@@ -163,7 +163,7 @@ func TestApplicationsAndRecordsKnowAServiceLikeAUser(t *testing.T) {
 		}
 	}
 
-	for _, r := range s.kind("decision", 6) {
+	for _, r := range s.awaitRecords("decision", 6) {
 		if r.Actor.Subject != "service/ci" || !strings.HasPrefix(r.Actor.SessionID, "service/") ||
 			r.Decision == "deny" && (!slices.Equal(r.Actor.Groups, []string{"service/builds"}) ||
 				!strings.HasSuffix(r.Reason, "shop#0 would allow it with method GET or HEAD or OPTIONS")) {
@@ -173,19 +173,21 @@ func TestApplicationsAndRecordsKnowAServiceLikeAUser(t *testing.T) {
 	}
 }
 
-func TestTokensOfServicesThatDoNotCount(t *testing.T) {
+func TestInvalidServiceTokensAreRefused(t *testing.T) {
 	t.Parallel()
 	const host = "shop.example.com"
-	key := func(change func(*keyring.Key)) func(*services) { return func(s *services) { s.editKey(change) } }
+	key := func(change func(*keyring.Key)) func(*serviceFixture) {
+		return func(s *serviceFixture) { s.editKey(change) }
+	}
 	for name, tc := range map[string]struct {
-		token  func(s *services) string
-		change func(s *services) // runs after the token is signed
+		token  func(s *serviceFixture) string
+		change func(s *serviceFixture) // runs after the token is signed
 		want   int
 		reason string // expected in the response body or, for a 403, in the audit record
 	}{
-		"of another host": {func(s *services) string { return s.signed("other.example.com", s.now) }, nil, 401,
+		"of another host": {func(s *serviceFixture) string { return s.keyToken("other.example.com", s.now) }, nil, 401,
 			"the token is for"},
-		"expired":                   {func(s *services) string { return s.signed(host, s.now.Add(-2*time.Hour)) }, nil, 401, "expired"},
+		"expired":                   {func(s *serviceFixture) string { return s.keyToken(host, s.now.Add(-2*time.Hour)) }, nil, 401, "expired"},
 		"of a key that was revoked": {nil, key(func(k *keyring.Key) { k.State = keyring.KeyRevoked }), 401, "revoked"},
 		"of a key that is suspended": {nil, key(func(k *keyring.Key) { k.State = keyring.KeySuspended }), 401,
 			"suspended"},
@@ -193,38 +195,38 @@ func TestTokensOfServicesThatDoNotCount(t *testing.T) {
 		"of a key for another place": {nil, key(func(k *keyring.Key) {
 			k.SourceCIDRs = []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24")}
 		}), 403, "127.0.0.1"},
-		"of a service that is blocked": {nil, func(s *services) { s.block("service/ci") }, 401, "was blocked"},
-		"a platform's, of another host": {func(s *services) string { return s.issued("other.example.com", "shop") }, nil,
+		"of a service that is blocked": {nil, func(s *serviceFixture) { s.block("service/ci") }, 401, "was blocked"},
+		"a platform's, of another host": {func(s *serviceFixture) string { return s.platformToken("other.example.com", "shop") }, nil,
 			401, `the token is for "https://other.example.com"`},
-		"a platform's, of another repository": {func(s *services) string { return s.issued(host, "x") }, nil, 401,
+		"a platform's, of another repository": {func(s *serviceFixture) string { return s.platformToken(host, "x") }, nil, 401,
 			`claim repository: "x" fits no service`},
-		"a platform's, of a service that is blocked": {func(s *services) string { return s.issued(host, "shop") },
-			func(s *services) { s.block("service/ci") }, 401, "was blocked"},
+		"a platform's, of a service that is blocked": {func(s *serviceFixture) string { return s.platformToken(host, "shop") },
+			func(s *serviceFixture) { s.block("service/ci") }, 401, "was blocked"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newServices(t, options{})
+			s := newServiceFixture(t, options{})
 			token := ""
 			if tc.token != nil {
 				token = tc.token(s)
 			} else {
-				token = s.signed(host, s.now)
+				token = s.keyToken(host, s.now)
 			}
 			if tc.change != nil {
 				tc.change(s)
 			}
 
 			res := s.call(http.MethodGet, host, "Bearer "+token, nil)
-			said := res.body
+			explanation := res.body
 			if tc.want == http.StatusForbidden {
-				r := s.kind("decision", 1)[0]
-				if said = r.Reason; r.Actor.Subject != "service/ci" {
+				r := s.awaitRecords("decision", 1)[0]
+				if explanation = r.Reason; r.Actor.Subject != "service/ci" {
 					t.Errorf("audit record = %+v, want subject service/ci", r)
 				}
 			}
 
-			if res.StatusCode != tc.want || !strings.Contains(strings.ReplaceAll(said, `\`, ""), tc.reason) {
-				t.Errorf("status %d, want %d with the reason %q; got reason %s", res.StatusCode, tc.want, tc.reason, said)
+			if res.StatusCode != tc.want || !strings.Contains(strings.ReplaceAll(explanation, `\`, ""), tc.reason) {
+				t.Errorf("status %d, want %d with the reason %q; got reason %s", res.StatusCode, tc.want, tc.reason, explanation)
 			}
 			if strings.Contains(res.body, token) {
 				t.Error("the response body contains the token, want it omitted")
@@ -236,17 +238,17 @@ func TestTokensOfServicesThatDoNotCount(t *testing.T) {
 func TestRefusedTokensAreAttributedToTheirSigner(t *testing.T) {
 	t.Parallel()
 	const host = "shop.example.com"
-	s := newServices(t, options{})
+	s := newServiceFixture(t, options{})
 	s.editKey(func(k *keyring.Key) { k.State = keyring.KeyRevoked })
-	valid := s.signed(host, s.now)
+	valid := s.keyToken(host, s.now)
 
 	// The audit record names the caller only if the token's signature is valid.
 	for token, proven := range map[string]bool{
-		valid:                                   true,
-		s.signed(host, s.now.Add(-2*time.Hour)): true,
-		s.signed(host, s.now.Add(2*time.Hour)):  true,
-		s.signed("other.example.com", s.now):    true,
-		valid[:len(valid)-8] + "AAAAAAAA":       false,
+		valid: true,
+		s.keyToken(host, s.now.Add(-2*time.Hour)): true,
+		s.keyToken(host, s.now.Add(2*time.Hour)):  true,
+		s.keyToken("other.example.com", s.now):    true,
+		valid[:len(valid)-8] + "AAAAAAAA":         false,
 	} {
 		res := s.call(http.MethodGet, host, "Bearer "+token, nil)
 
@@ -270,9 +272,9 @@ func TestRefusedTokensAreAttributedToTheirSigner(t *testing.T) {
 	}
 }
 
-func TestAKeyOpensNoPageOfAnotherRoute(t *testing.T) {
+func TestRouteScopedKeyCannotReachAnotherRoutesPath(t *testing.T) {
 	t.Parallel()
-	s := newServices(t, options{})
+	s := newServiceFixture(t, options{})
 	s.apply(settingsYAML + s.yaml + `---
 kind: Route
 name: admin
@@ -282,7 +284,7 @@ upstreams: [{url: http://APP}]
 allow: [{services: [ci]}]
 `)
 
-	token := "Bearer " + s.signed("shop.example.com", s.now)
+	token := "Bearer " + s.keyToken("shop.example.com", s.now)
 	get := func() int {
 		r := s.request(http.MethodGet, "shop.example.com", "/admin.json", nil)
 		r.Header.Set("Authorization", token)
@@ -301,37 +303,37 @@ allow: [{services: [ci]}]
 }
 
 // The application may itself accept tokens from the same CI platform.
-func TestATokenForTheApplicationReachesIt(t *testing.T) {
+func TestTokenForApplicationIsPassedThrough(t *testing.T) {
 	t.Parallel()
-	s := newServices(t, options{})
+	s := newServiceFixture(t, options{})
 	cookie, _ := s.signInAs()
 
-	theirs := "Bearer " + s.issued("application.example", "shop")
+	theirs := "Bearer " + s.platformToken("application.example", "shop")
 	if got := s.call(http.MethodPost, "shop.example.com", theirs, cookie).echo(t).Headers.Get("Authorization"); got != theirs {
 		t.Errorf("the application got Authorization %q, want the client's token unchanged", got)
 	}
 
-	ours := "Bearer " + s.issued("shop.example.com", "shop")
+	ours := "Bearer " + s.platformToken("shop.example.com", "shop")
 	if res := s.call(http.MethodGet, "shop.example.com", ours, cookie); res.StatusCode != http.StatusBadRequest {
 		t.Errorf("status with both a token for the mesh and a session cookie = %d, want 400", res.StatusCode)
 	}
 }
 
-func TestAStreamOfAServiceEndsWithItsPermission(t *testing.T) {
+func TestServiceWebSocketClosesWhenAccessIsLost(t *testing.T) {
 	t.Parallel()
-	for name, end := range map[string]func(s *services){
-		"the key is revoked":     func(s *services) { s.editKey(func(k *keyring.Key) { k.State = keyring.KeyRevoked }) },
-		"the service is blocked": func(s *services) { s.block("service/ci") },
-		"the service left the group": func(s *services) {
+	for name, end := range map[string]func(s *serviceFixture){
+		"the key is revoked":     func(s *serviceFixture) { s.editKey(func(k *keyring.Key) { k.State = keyring.KeyRevoked }) },
+		"the service is blocked": func(s *serviceFixture) { s.block("service/ci") },
+		"the service left the group": func(s *serviceFixture) {
 			s.apply(settingsYAML + strings.Replace(s.yaml, "groups: [builds]", "groups: [other]", 1) +
 				"---\nkind: Service\nname: another\ngroups: [builds]\n")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newServices(t, options{})
+			s := newServiceFixture(t, options{})
 			c, _, err := websocket.Dial(t.Context(), s.server.URL+"/ws", &websocket.DialOptions{Host: "shop.example.com",
-				HTTPHeader: http.Header{"Authorization": {"Bearer " + s.signed("shop.example.com", s.now)}}})
+				HTTPHeader: http.Header{"Authorization": {"Bearer " + s.keyToken("shop.example.com", s.now)}}})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -353,10 +355,10 @@ func TestAStreamOfAServiceEndsWithItsPermission(t *testing.T) {
 	}
 }
 
-func TestAdminOnlyRuleOpensNoRouteAndDisplacesNoService(t *testing.T) {
+func TestAdminOnlyTokenRuleIsIgnoredOnRoutes(t *testing.T) {
 	t.Parallel()
-	s := newServices(t, options{})
-	token := "Bearer " + s.issued("shop.example.com", "shop")
+	s := newServiceFixture(t, options{})
+	token := "Bearer " + s.platformToken("shop.example.com", "shop")
 	want := func(what, authorization string, status int) {
 		t.Helper()
 		if res := s.call(http.MethodGet, "shop.example.com", authorization, nil); res.StatusCode != status {
@@ -378,5 +380,5 @@ func TestAdminOnlyRuleOpensNoRouteAndDisplacesNoService(t *testing.T) {
 
 	s.apply(settingsYAML + strings.Replace(s.yaml, "  claims:", "  admin_only: true\n  claims:", 1))
 	want("by an admin_only rule", token, http.StatusUnauthorized)
-	want("by a service key", "Bearer "+s.signed("shop.example.com", s.now), http.StatusOK)
+	want("by a service key", "Bearer "+s.keyToken("shop.example.com", s.now), http.StatusOK)
 }

@@ -14,7 +14,7 @@ import (
 
 // Headers that a client may not set must be removed from trailers too, because application servers merge
 // trailers into the headers.
-func TestIdentityTrailersOfTheClientNeverArrive(t *testing.T) {
+func TestClientIdentityTrailersAreRemoved(t *testing.T) {
 	t.Parallel()
 	for _, h2 := range []bool{false, true} {
 		t.Run(fmt.Sprintf("http2=%v", h2), func(t *testing.T) {
@@ -44,7 +44,7 @@ func TestIdentityTrailersOfTheClientNeverArrive(t *testing.T) {
 
 // HTTP/2 has no request line, but the application may get one over HTTP/1.1, where a space would end the
 // URL.
-func TestNoSpaceEndsTheRequestLine(t *testing.T) {
+func TestSpaceInQueryIsRejected(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{http2: true})
 	r := mesh.request(http.MethodGet, "open.example.com", "/", nil)
@@ -56,7 +56,7 @@ func TestNoSpaceEndsTheRequestLine(t *testing.T) {
 
 // After an upgrade to h2c, one authorized request would let the client send the application any number of
 // further requests without an access decision.
-func TestNothingButAWebSocketIsUpgraded(t *testing.T) {
+func TestOnlyWebSocketUpgradesAreForwarded(t *testing.T) {
 	t.Parallel()
 	for _, to := range []string{"h2c", "TLS/1.0", "websocket, h2c", "h2c,websocket", "WebSocket2"} {
 		t.Run(to, func(t *testing.T) {
@@ -71,7 +71,7 @@ func TestNothingButAWebSocketIsUpgraded(t *testing.T) {
 				w.WriteHeader(http.StatusSwitchingProtocols)
 			})})
 
-			status, body := mesh.raw("GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: Upgrade\r\nUpgrade: " +
+			status, body := mesh.sendRaw("GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: Upgrade\r\nUpgrade: " +
 				to + "\r\nHTTP2-Settings: AAMAAABkAARAAAAAAAIAAAAA\r\n\r\n")
 			if status != http.StatusOK || strings.Contains(body, "Http2-Settings") {
 				t.Errorf("status %d, headers at the application %s; want 200 without an upgrade or HTTP2-Settings", status, body)
@@ -82,7 +82,7 @@ func TestNothingButAWebSocketIsUpgraded(t *testing.T) {
 
 // An interim (1xx) response also comes from the application, so it must not set the mesh's headers or
 // cookies.
-func TestInterimAnswersCarryNothingOfTheMesh(t *testing.T) {
+func TestMeshHeadersAreRemovedFromInterimResponses(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		h := w.Header()
@@ -118,7 +118,7 @@ func TestInterimAnswersCarryNothingOfTheMesh(t *testing.T) {
 }
 
 // A malformed request body is the client's error, not the application's.
-func TestABrokenBodyIsTheClients(t *testing.T) {
+func TestMalformedChunkedBodyIsBadRequest(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if _, err := io.Copy(io.Discard, r.Body); err != nil {
@@ -130,7 +130,7 @@ func TestABrokenBodyIsTheClients(t *testing.T) {
 		"chunk extension": "1;a=\nb\r\nx\r\n0\r\n\r\n",
 		"no size":         "x\r\n\r\n",
 	} {
-		status, body := mesh.raw("POST / HTTP/1.1\r\nHost: open.example.com\r\nTransfer-Encoding: chunked\r\n\r\n" +
+		status, body := mesh.sendRaw("POST / HTTP/1.1\r\nHost: open.example.com\r\nTransfer-Encoding: chunked\r\n\r\n" +
 			rest)
 		if status != http.StatusBadRequest {
 			t.Errorf("%s: status %d (body %s), want 400", name, status, body)
@@ -140,7 +140,7 @@ func TestABrokenBodyIsTheClients(t *testing.T) {
 
 // The unread rest of a request body must not be parsed as a request. Behind a proxy that shares
 // connections, it would be taken for another user's request.
-func TestTheRestOfABodyIsNoRequest(t *testing.T) {
+func TestUnreadBodyIsNotParsedAsRequest(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		host string
@@ -193,7 +193,7 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 
 // If the length of a request is ambiguous, a proxy in front of the node may treat bytes as body that the
 // node would parse as another user's request.
-func TestNothingFollowsARequestOfAmbiguousLength(t *testing.T) {
+func TestAmbiguousRequestLengthClosesConnection(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(http.StatusEarlyHints) // the interim response must not replace the headers of the final response
@@ -202,9 +202,9 @@ func TestNothingFollowsARequestOfAmbiguousLength(t *testing.T) {
 
 	const both = "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
 	for name, tc := range map[string]struct {
-		request string
-		want    int
-		follows bool
+		request    string
+		want       int
+		keepsAlive bool
 	}{
 		"a clear length":           {"POST / HTTP/1.1\r\nHost: open.example.com\r\nContent-Length: 5\r\n\r\n0\r\n\r\n", 200, true},
 		"both":                     {"POST / HTTP/1.1\r\nHost: open.example.com\r\n" + both, 200, false},
@@ -240,8 +240,8 @@ func TestNothingFollowsARequestOfAmbiguousLength(t *testing.T) {
 			if status, err := next(); err != nil || status != tc.want {
 				t.Errorf("first response: status %d, error %v; want %d", status, err, tc.want)
 			}
-			if status, err := next(); (err == nil) != tc.follows {
-				t.Errorf("pipelined request: status %d, error %v; want it answered: %v", status, err, tc.follows)
+			if status, err := next(); (err == nil) != tc.keepsAlive {
+				t.Errorf("pipelined request: status %d, error %v; want it answered: %v", status, err, tc.keepsAlive)
 			}
 		})
 	}

@@ -8,7 +8,7 @@ import (
 )
 
 // Sign-in uses ClientIP, so that it records and checks the same address as proxied requests do.
-func TestClientIPIsWhatTrustedProxiesSay(t *testing.T) {
+func TestClientIPUsesForwardedForOnlyFromTrustedProxies(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{trusted: "10.0.0.0/8"})
 
@@ -34,7 +34,7 @@ func TestClientIPIsWhatTrustedProxiesSay(t *testing.T) {
 }
 
 // A sign-in host serves no application, even if a wildcard route matches it.
-func TestEveryPathOfAHostForSignInIsItsOwn(t *testing.T) {
+func TestSignInHandlerServesEveryPathOfSignInHost(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML +
 		"---\nkind: Route\nname: everything\nhosts: [\"*.example.com\", \"*.example.org\"]\nupstreams: [{url: http://APP}]\nallow: " +

@@ -35,7 +35,7 @@ allow: [{authenticated: true}]
 deny: [{groups: [okta/staff], paths: [/admin/, =/orders]}]
 `
 
-func TestNoSpellingOfAPathReachesWhatIsRefused(t *testing.T) {
+func TestAlternativePathSpellingsDoNotBypassPolicy(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.Replace(siteYAML, "EXACT", "", 1)})
 	staff, _ := mesh.signInAs("okta/staff")
@@ -74,7 +74,7 @@ func TestNoSpellingOfAPathReachesWhatIsRefused(t *testing.T) {
 	}
 }
 
-func TestARefusedSpellingIsExplainedAndRecorded(t *testing.T) {
+func TestRefusedPathSpellingIsExplainedAndAudited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.Replace(siteYAML, "EXACT", "", 1)})
 	staff, _ := mesh.signInAs("okta/staff")
@@ -96,14 +96,14 @@ func TestARefusedSpellingIsExplainedAndRecorded(t *testing.T) {
 				tc.host, res.StatusCode, res.body)
 		}
 
-		records := mesh.kind(audit.KindDecision, i+1)
+		records := mesh.awaitRecords(audit.KindDecision, i+1)
 		if last := records[i]; last.Decision != audit.Deny || last.Path != "/Admin/x" || last.Reason != tc.reason {
 			t.Errorf("%s: audit record = %+v, want a denial of /Admin/x with the reason %q", tc.host, last, tc.reason)
 		}
 	}
 }
 
-func TestARouteWhoseApplicationDistinguishesSpellingsGetsThem(t *testing.T) {
+func TestExactPathsTreatsSpellingsAsDistinct(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.Replace(siteYAML, "EXACT", "exact_paths: true", 1)})
 	if got := mesh.get("site.example.com", "/Admin", nil).StatusCode; got != http.StatusOK {
@@ -115,7 +115,7 @@ func TestARouteWhoseApplicationDistinguishesSpellingsGetsThem(t *testing.T) {
 }
 
 // WebDAV's MOVE and COPY name the path to write to in the Destination header.
-func TestNothingIsMovedToWhereItsSenderMayNotWrite(t *testing.T) {
+func TestWebDAVDestinationIsAuthorized(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.Replace(siteYAML, "EXACT", "", 1)})
 	staff, _ := mesh.signInAs("okta/staff")

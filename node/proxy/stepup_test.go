@@ -55,7 +55,7 @@ const (
 	freshFactor   = "[{groups: [okta/finance], mfa: 1h}]"
 )
 
-func TestRefusalOffersTheSignInThatWouldLiftIt(t *testing.T) {
+func TestDenialPageOffersStepUpThatWouldGrantAccess(t *testing.T) {
 	t.Parallel()
 	const link = `href="/.iapmesh/sign_in?rd=%2Fx%3Fy&step_up=`
 	for name, tc := range map[string]struct {
@@ -89,7 +89,7 @@ func TestRefusalOffersTheSignInThatWouldLiftIt(t *testing.T) {
 	}
 }
 
-func TestTemporaryGroupIsOfferedAlthoughItNeedsAStepUp(t *testing.T) {
+func TestTemporaryGroupIsOfferedBeforeStepUp(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: billingFor("[{groups: [temporary/root], mfa: 1h}]", "all")})
 	visit := func() string {
@@ -101,9 +101,9 @@ func TestTemporaryGroupIsOfferedAlthoughItNeedsAStepUp(t *testing.T) {
 	wantAll(t, "after it, the page", visit(), confirmButton)
 }
 
-func TestProgramsAreToldHowToStepUp(t *testing.T) {
+func TestNonBrowserClientsGetStepUpInstructions(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: billingFor(freshFactor, "all"), asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: billingFor(freshFactor, "all"), ingresses: "127.0.0.0/8"})
 	const command = "`iapmesh login billing.example.com --step-up mfa`"
 	for _, agent := range []string{"curl/8.0", "git/2.39", "kubectl/v1.31"} {
 		res := mesh.asBrowser("GET", "billing.example.com", "User-Agent: "+agent+"\nAuthorization: Bearer "+
@@ -121,22 +121,22 @@ func TestProgramsAreToldHowToStepUp(t *testing.T) {
 	}
 
 	page := map[string]string{"Accept": browser}
-	res = mesh.ask(byURL("GET", "billing.example.com", "/x?y"), mesh.ana(), page)
+	res = mesh.forwardAuth(byURL("GET", "billing.example.com", "/x?y"), mesh.ana(), page)
 	if to := res.Header.Get("Location"); res.StatusCode != http.StatusForbidden ||
 		to != "/.iapmesh/step_up?rd=%2Fx%3Fy&step_up=mfa" {
 		t.Errorf("response to nginx: status %s, Location %q; want 403 and the step-up page", res.Status, to)
 	}
 
-	res = mesh.ask(byURL("GET", "billing.example.com", "/x?y"), mesh.ana(), nil)
+	res = mesh.forwardAuth(byURL("GET", "billing.example.com", "/x?y"), mesh.ana(), nil)
 	if to := res.Header.Get("Location"); to != "" {
 		t.Errorf("Location in the response to nginx for a script = %q, want none", to)
 	}
 
-	res = mesh.ask(byParts("GET", "billing.example.com", "/x?y"), mesh.ana(), page)
+	res = mesh.forwardAuth(byParts("GET", "billing.example.com", "/x?y"), mesh.ana(), page)
 	wantAll(t, "the page through Traefik", res.body, "rd=%2Fx%3Fy&step_up=mfa", confirmButton)
 }
 
-func TestGatewayPrintsTheCommandForAStepUp(t *testing.T) {
+func TestGatewayDenialIncludesStepUpCommand(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, lineGateway, "us")
 	allow := func(rules string) {
@@ -146,8 +146,8 @@ func TestGatewayPrintsTheCommandForAStepUp(t *testing.T) {
 	const command = "`iapmesh login db.example.com --step-up mfa`"
 
 	allow("[{groups: [okta/finance], accounts: [reader]}, {groups: [okta/finance], accounts: [owner], mfa: 1h}]")
-	said, _ := readTunnel(t, mesh.logIn(mesh.ana(), "owner"), "")
-	wantAll(t, "the refusal of an account", said, command)
+	denial, _ := readTunnel(t, mesh.logIn(mesh.ana(), "owner"), "")
+	wantAll(t, "the refusal of an account", denial, command)
 
 	allow(freshFactor)
 	_, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, "postgres")
@@ -158,7 +158,7 @@ func TestGatewayPrintsTheCommandForAStepUp(t *testing.T) {
 	wantAll(t, "the refusal of the tunnel", string(text), command)
 }
 
-func TestMCPClientGetsTheLinkForAStepUp(t *testing.T) {
+func TestMCPClientGetsStepUpLink(t *testing.T) {
 	t.Parallel()
 	routes := strings.NewReplacer("UPSTREAMS", "{url: http://APP}",
 		`[{groups: [okta/eng], tools: [search, "wait_*"]}, {groups: [okta/sre]}]`,
@@ -172,23 +172,23 @@ func TestMCPClientGetsTheLinkForAStepUp(t *testing.T) {
 		"Open https://auth.example.com/.iapmesh/sign_in?step_up=mfa and then reconnect")
 }
 
-func TestOpenConnectionOutlastsItsSecondFactor(t *testing.T) {
+func TestOpenConnectionSurvivesMFAExpiry(t *testing.T) {
 	t.Parallel()
-	var ahead, asked atomic.Int64
+	var clockOffset, ageQueries atomic.Int64
 	echo := func(c net.Conn) { _, _ = io.Copy(c, c) }
 	routes := withoutGateway(gatewayYAML) + `upstreams: [{url: "tcp://127.0.0.1:TCP"}]` + "\n"
 	mesh := tcpMesh{port: listenTCP(t, echo), testMesh: newTestMesh(t, options{
-		now: func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) },
+		now: func() time.Time { return time.Now().Add(time.Duration(clockOffset.Load())) },
 		age: func() (time.Duration, bool) {
-			asked.Add(1)
+			ageQueries.Add(1)
 			return time.Millisecond, true
 		},
 	})}
-	demand := func(age string) {
+	requireMFA := func(age string) {
 		mesh.apply(mesh.yaml(strings.Replace(routes, "[okta/finance]", "[okta/finance], mfa: "+age, 1)))
 	}
 
-	demand("1h")
+	requireMFA("1h")
 	cookie := mesh.withFactor(50 * time.Minute)
 	ws, _, err := mesh.dial("db.example.com", mesh.port, cookie)
 	if err != nil {
@@ -196,14 +196,14 @@ func TestOpenConnectionOutlastsItsSecondFactor(t *testing.T) {
 	}
 	defer ws.CloseNow()
 
-	ahead.Store(int64(20 * time.Minute))
+	clockOffset.Store(int64(20 * time.Minute))
 	if _, res, _ := mesh.dial("db.example.com", mesh.port, cookie); res == nil ||
 		res.StatusCode != http.StatusForbidden {
 		t.Fatalf("new connection with MFA from 70 minutes ago: response %v, want status 403", res)
 	}
 
-	before := asked.Load()
-	mesh.eventually("the open connection has been re-evaluated", func() bool { return asked.Load() > before+2 })
+	before := ageQueries.Load()
+	mesh.eventually("the open connection has been re-evaluated", func() bool { return ageQueries.Load() > before+2 })
 	if err := ws.Write(t.Context(), websocket.MessageBinary, []byte("still here")); err != nil {
 		t.Fatal(err)
 	}
@@ -211,13 +211,13 @@ func TestOpenConnectionOutlastsItsSecondFactor(t *testing.T) {
 		t.Fatalf("the open connection was closed with %q (data %s), want it to stay open", end, data)
 	}
 
-	demand("30m") // the MFA was already 50 minutes old when the connection was opened
+	requireMFA("30m") // the MFA was already 50 minutes old when the connection was opened
 	if _, end := readTunnel(t, ws, ""); end != "denied" {
 		t.Errorf("close reason after a stricter rule = %q, want \"denied\"", end)
 	}
 }
 
-func TestDecisionNamesTheClassWhereRulesReadIt(t *testing.T) {
+func TestDecisionRecordsACRWhenDeniedOrRequired(t *testing.T) {
 	t.Parallel()
 	for allow, want := range map[string]string{
 		"[{groups: [okta/finance], acr: [phr]}]":  "phr",
@@ -227,7 +227,7 @@ func TestDecisionNamesTheClassWhereRulesReadIt(t *testing.T) {
 	} {
 		mesh := newTestMesh(t, options{routes: billingFor(allow, "all")})
 		mesh.get("billing.example.com", "/", mesh.mint(func(g *session.Grant) { g.Identity.ACR = []string{"phr"} }))
-		if got := mesh.kind(audit.KindDecision, 1)[0].Detail["acr"]; got != want {
+		if got := mesh.awaitRecords(audit.KindDecision, 1)[0].Detail["acr"]; got != want {
 			t.Errorf("%s: the record has acr %q, want %q", allow, got, want)
 		}
 	}

@@ -155,7 +155,7 @@ func TestStoredCertificateOfEachRegion(t *testing.T) {
 	}
 }
 
-func TestStoredCertificatesFollowTheViews(t *testing.T) {
+func TestStoredCertificatesFollowStateChanges(t *testing.T) {
 	t.Parallel()
 	store, c := certificateStore{err: errors.New("wrong key")}, withoutFiles()
 	store.put(keyring.GroupProxies, "apps", validFor("apps", "app.test"))

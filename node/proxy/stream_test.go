@@ -45,7 +45,7 @@ func (mesh *testMesh) webSocket(cookie *http.Cookie) *websocket.Conn {
 	return c
 }
 
-func TestWebSocketsPassAndEndWithTheirPermission(t *testing.T) {
+func TestWebSocketIsProxiedUntilAccessIsLost(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(mesh *testMesh, sid string){
 		"the session is revoked": func(mesh *testMesh, sid string) { mesh.revoke(sid) },
@@ -101,7 +101,7 @@ func TestWebSocketsPassAndEndWithTheirPermission(t *testing.T) {
 				t.Errorf("the WebSocket was closed after %s, want at most %s", took, cutWithin)
 			}
 
-			o := mesh.kind("outcome", 1)[0]
+			o := mesh.awaitRecords("outcome", 1)[0]
 			if o.Status != http.StatusSwitchingProtocols || o.Reason == "" || o.BytesIn == 0 || o.BytesOut == 0 {
 				t.Errorf("outcome record = %+v, want status 101, a reason, and bytes in both directions", o)
 			}
@@ -130,7 +130,7 @@ func TestWebSocketsPassMessagesOfAllSizes(t *testing.T) {
 }
 
 // The proxy can insert a close frame only between two complete frames of the application.
-func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
+func TestWebSocketCloseFrameIsSentOnlyAtFrameBoundary(t *testing.T) {
 	t.Parallel()
 	frame := func(size int) []byte { // a text frame from the application
 		head := []byte{0x81, byte(size)}
@@ -143,10 +143,10 @@ func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 	}
 
 	all := slices.Concat(frame(0), frame(1), frame(125), frame(126), frame(65535), frame(65536), []byte{0x89, 0}, frame(3))
-	told := []byte("\x88\x0f\x03\xf0session_ended")
+	closeFrame := []byte("\x88\x0f\x03\xf0session_ended")
 	for name, tc := range map[string]struct{ sent, then []byte }{
-		"before the first frame":        {nil, told},
-		"between frames":                {all, told},
+		"before the first frame":        {nil, closeFrame},
+		"between frames":                {all, closeFrame},
 		"within a header":               {all[:len(all)-4], nil},
 		"within a payload":              {all[:len(all)-1], nil},
 		"within a long header":          {frame(65536)[:9], nil},
@@ -194,7 +194,7 @@ func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 }
 
 // A client that does not read cannot receive a close frame, so the proxy must close the connection itself.
-func TestAWebSocketWhoseClientIsStuckEnds(t *testing.T) {
+func TestRevocationClosesWebSocketOfStalledClient(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		c, err := websocket.Accept(rw, r, &websocket.AcceptOptions{InsecureSkipVerify: true})
@@ -214,7 +214,7 @@ func TestAWebSocketWhoseClientIsStuckEnds(t *testing.T) {
 	mesh.eventually("the WebSocket is closed", func() bool { return mesh.live.Stats(nil).Streams == 0 })
 }
 
-func TestServerSentEventsStreamAndEnd(t *testing.T) {
+func TestServerSentEventsStreamUntilRevocation(t *testing.T) {
 	t.Parallel()
 	for _, http2 := range []bool{false, true} {
 		t.Run(fmt.Sprint("HTTP/2 ", http2), func(t *testing.T) {
@@ -250,14 +250,14 @@ func TestServerSentEventsStreamAndEnd(t *testing.T) {
 				t.Errorf("the stream was closed after %s, want at most %s", took, cutWithin)
 			}
 
-			if o := mesh.kind("outcome", 1)[0]; o.Status != 200 || !strings.Contains(o.Reason, "revoked") {
+			if o := mesh.awaitRecords("outcome", 1)[0]; o.Status != 200 || !strings.Contains(o.Reason, "revoked") {
 				t.Errorf("outcome record = %+v, want status 200 and a reason with \"revoked\"", o)
 			}
 		})
 	}
 }
 
-func TestAShortAnswerOfUnknownLengthGoesOutInOnePiece(t *testing.T) {
+func TestShortChunkedResponseIsSentWithoutFlush(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		c, _, err := http.NewResponseController(w).Hijack()
@@ -307,7 +307,7 @@ func TestUploadsStreamBothWays(t *testing.T) {
 				t.Errorf("status %d, body %s; want at least 4 lines of progress and the upload's SHA-256",
 					res.StatusCode, res.body)
 			}
-			if o := mesh.kind("outcome", 1)[0]; o.BytesIn != 4<<20 || o.BytesOut != int64(len(res.body)) {
+			if o := mesh.awaitRecords("outcome", 1)[0]; o.BytesIn != 4<<20 || o.BytesOut != int64(len(res.body)) {
 				t.Errorf("outcome record = %+v, want 4 MiB in and %d bytes out", o, len(res.body))
 			}
 		})
@@ -316,7 +316,7 @@ func TestUploadsStreamBothWays(t *testing.T) {
 
 // The client has stopped sending, so the read of its body would block forever unless the proxy interrupts
 // it.
-func TestAnUploadWhoseClientIsStuckEnds(t *testing.T) {
+func TestRevocationAbortsStalledUpload(t *testing.T) {
 	t.Parallel()
 	for _, http2 := range []bool{false, true} {
 		t.Run(fmt.Sprint("HTTP/2 ", http2), func(t *testing.T) {
@@ -359,7 +359,7 @@ func TestAnUploadWhoseClientIsStuckEnds(t *testing.T) {
 }
 
 // Without this timeout, a few clients could occupy all connections of an application.
-func TestABodyMayNotStopInTheMiddle(t *testing.T) {
+func TestStalledRequestBodyTimesOut(t *testing.T) {
 	t.Parallel()
 	for _, http2 := range []bool{false, true} {
 		for _, size := range []int64{1000, -1} {
@@ -382,7 +382,7 @@ func TestABodyMayNotStopInTheMiddle(t *testing.T) {
 	}
 }
 
-func TestAClientThatLeavesEndsTheApplicationsWork(t *testing.T) {
+func TestClientDisconnectCancelsUpstreamRequest(t *testing.T) {
 	t.Parallel()
 	began, left := make(chan struct{}), make(chan struct{})
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -407,12 +407,12 @@ func TestAClientThatLeavesEndsTheApplicationsWork(t *testing.T) {
 		t.Fatal("timed out waiting for the upstream request to be canceled")
 	}
 
-	if o := mesh.kind("outcome", 1)[0]; o.Status != 499 {
+	if o := mesh.awaitRecords("outcome", 1)[0]; o.Status != 499 {
 		t.Errorf("outcome record = %+v, want status 499", o)
 	}
 }
 
-func TestWhatApplicationsMayAnswer(t *testing.T) {
+func TestProxyRelaysTrailersRedirectsAndPartialResponses(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
@@ -484,7 +484,7 @@ func TestWhatApplicationsMayAnswer(t *testing.T) {
 	}
 }
 
-func TestApplicationsThatDoNotAnswer(t *testing.T) {
+func TestSlowOrDownUpstreamReturnsGatewayError(t *testing.T) {
 	t.Parallel()
 	stuck := make(chan struct{})
 	defer close(stuck)
@@ -520,7 +520,7 @@ allow: [{anyone: true}]
 		res.code() != "upstream_unreachable" {
 		t.Errorf("unreachable upstream: status %d, headers %v; want 502 upstream_unreachable", res.StatusCode, res.Header)
 	}
-	if down := mesh.kind("outcome", 2)[1]; !strings.Contains(down.Reason, "connection refused") {
+	if down := mesh.awaitRecords("outcome", 2)[1]; !strings.Contains(down.Reason, "connection refused") {
 		t.Errorf("outcome record = %+v, want a reason with \"connection refused\"", down)
 	}
 }
@@ -545,7 +545,7 @@ allow: [{anyone: true}]
 	}
 
 	app := "http://" + mesh.app.Listener.Addr().String()
-	decision, outcome := mesh.kind("decision", 1)[0], mesh.kind("outcome", 1)[0]
+	decision, outcome := mesh.awaitRecords("decision", 1)[0], mesh.awaitRecords("outcome", 1)[0]
 	if outcome.Kind == "outcome" && decision.Destination != "http://127.0.0.1:1" || outcome.Destination != app {
 		t.Errorf("recorded destinations: decision %q, outcome %q; want the dead upstream, then %q",
 			decision.Destination, outcome.Destination, app)
@@ -562,7 +562,7 @@ allow: [{anyone: true}]
 
 	r := mesh.request(http.MethodGet, "two.example.com", "/", nil)
 	r.RequestURI, r.RemoteAddr = "/", "127.0.0.1:5"
-	p.ServeHTTP(&nowhere{header: http.Header{}}, r)
+	p.ServeHTTP(&discardWriter{header: http.Header{}}, r)
 	if err := testutil.GatherAndCompare(registry, strings.NewReader(fmt.Sprintf(`
 # HELP iapmesh_upstream_healthy 1 if this node sends requests to the upstream, 0 while it is left out because it failed.
 # TYPE iapmesh_upstream_healthy gauge

@@ -58,7 +58,7 @@ func svids(t *testing.T) (bundle string, issue func(id string, from time.Time, l
 	}
 }
 
-func TestAServiceShowsACertificate(t *testing.T) {
+func TestServiceAuthenticatesWithX509SVID(t *testing.T) {
 	t.Parallel()
 	bundle, issue := svids(t)
 	const yaml = `---
@@ -79,32 +79,32 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 	now := time.Now()
 	good := issue("/invoicer", now.Add(-time.Minute), time.Hour)
 	for name, tc := range map[string]struct {
-		shown     *tls.Certificate
-		left      time.Duration // if set, the client certificate is issued when the subtest starts, and expires this much later
-		user      bool          // the request has a user's cookie
-		behind    bool          // the request comes from a trusted proxy
-		page      bool          // a page of another site sends the request
-		want      int
-		subject   string
-		connected bool // the connection stays open
+		clientCert       *tls.Certificate
+		expiresIn        time.Duration // if set, the client certificate is issued when the subtest starts, and expires this much later
+		user             bool          // the request has a user's cookie
+		fromTrustedProxy bool          // the request comes from a trusted proxy
+		page             bool          // a page of another site sends the request
+		want             int
+		subject          string
+		connected        bool // the connection stays open
 	}{
-		"its own":                   {shown: good, want: 200, subject: "service/invoicer", connected: true},
-		"its own, by a page":        {shown: good, page: true, want: 403, connected: true},
-		"its own, soon over":        {left: 2 * time.Minute, want: 200, subject: "service/invoicer"},
-		"its own, expired":          {shown: issue("/invoicer", now.Add(-2*time.Hour), time.Hour), want: 401},
-		"its own, and a cookie":     {shown: good, user: true, want: 200, subject: "okta/00u1", connected: true},
-		"a trusted proxy's":         {shown: good, behind: true, want: 401, connected: true},
-		"of another service":        {shown: issue("/other", now.Add(-time.Minute), time.Hour), want: 401, connected: true},
-		"none":                      {shown: &tls.Certificate{}, want: 401},
-		"none, and a user's cookie": {shown: &tls.Certificate{}, user: true, want: 200, subject: "okta/00u1", connected: true},
+		"its own":                   {clientCert: good, want: 200, subject: "service/invoicer", connected: true},
+		"its own, by a page":        {clientCert: good, page: true, want: 403, connected: true},
+		"its own, soon over":        {expiresIn: 2 * time.Minute, want: 200, subject: "service/invoicer"},
+		"its own, expired":          {clientCert: issue("/invoicer", now.Add(-2*time.Hour), time.Hour), want: 401},
+		"its own, and a cookie":     {clientCert: good, user: true, want: 200, subject: "okta/00u1", connected: true},
+		"a trusted proxy's":         {clientCert: good, fromTrustedProxy: true, want: 401, connected: true},
+		"of another service":        {clientCert: issue("/other", now.Add(-time.Minute), time.Hour), want: 401, connected: true},
+		"none":                      {clientCert: &tls.Certificate{}, want: 401},
+		"none, and a user's cookie": {clientCert: &tls.Certificate{}, user: true, want: 200, subject: "okta/00u1", connected: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t, options{routes: routes})
-			if tc.left > 0 {
-				tc.shown = issue("/invoicer", time.Now().Add(tc.left-time.Hour), time.Hour)
+			if tc.expiresIn > 0 {
+				tc.clientCert = issue("/invoicer", time.Now().Add(tc.expiresIn-time.Hour), time.Hour)
 			}
-			if tc.behind {
+			if tc.fromTrustedProxy {
 				mesh.apply(strings.Replace(settingsYAML, "name: mesh", "name: mesh\ntrusted_proxies: [127.0.0.0/8]", 1) + routes)
 			}
 
@@ -115,7 +115,7 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 					InsecureSkipVerify: true, ServerName: "shop.example.com",
 					GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 						connections++
-						return tc.shown, nil
+						return tc.clientCert, nil
 					},
 				}}
 				defer transport.CloseIdleConnections()

@@ -42,11 +42,11 @@ func (mesh *testMesh) withdraw() {
 	mesh.commit(func(*keyring.Contents) {})
 }
 
-func TestApplicationsLearnATemporaryGroupOnlyWhileItLasts(t *testing.T) {
+func TestAssertionIncludesTemporaryGroupOnlyDuringMembership(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: billingFor("[{groups: [temporary/root]}, {groups: [okta/finance], paths: [/open/]}]", "matched")})
 	ana := mesh.ana()
-	told := func(path, want string) (expires int64) {
+	checkGroups := func(path, want string) (expires int64) {
 		t.Helper()
 		headers := mesh.get("billing.example.com", path, ana).echo(t).Headers
 		var claims struct {
@@ -62,24 +62,24 @@ func TestApplicationsLearnATemporaryGroupOnlyWhileItLasts(t *testing.T) {
 		return claims.Exp
 	}
 
-	told("/open", "okta/finance")
+	checkGroups("/open", "okta/finance")
 	if res := mesh.get("billing.example.com", "/", ana); res.StatusCode != http.StatusForbidden {
 		t.Errorf("status before the approval = %s, want 403", res.Status)
 	}
 
 	for _, lasts := range []time.Duration{3 * time.Minute, 4 * time.Minute} { // both are shorter than the lifetime of an assertion
 		mesh.approve(lasts.String(), mesh.now.Add(lasts))
-		if expires := told("/", "okta/finance,temporary/root"); expires != mesh.now.Add(lasts).Unix() {
+		if expires := checkGroups("/", "okta/finance,temporary/root"); expires != mesh.now.Add(lasts).Unix() {
 			t.Errorf("the assertion expires at %s, want the end of the membership, %s from the start of the test",
 				time.Unix(expires, 0), lasts)
 		}
 	}
 
 	mesh.withdraw()
-	told("/open", "okta/finance")
+	checkGroups("/open", "okta/finance")
 
 	var linked []string
-	for _, r := range mesh.kind(audit.KindDecision, 5) {
+	for _, r := range mesh.awaitRecords(audit.KindDecision, 5) {
 		linked = append(linked, r.Detail["temporary_groups"]+r.Detail["access_requests"])
 	}
 	if !slices.Equal(linked, []string{"", "", "temporary/root3m0s", "temporary/root4m0s", ""}) {
@@ -88,7 +88,7 @@ func TestApplicationsLearnATemporaryGroupOnlyWhileItLasts(t *testing.T) {
 	}
 }
 
-func TestRulesThatRefuseSeeOnlyARealMembership(t *testing.T) {
+func TestDenyRulesIgnoreLookalikesOfTemporaryGroup(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: billingFor(
 		"[{authenticated: true}], deny: [{groups: [temporary/root], paths: [/review/]}]", "matched") + `
@@ -115,7 +115,7 @@ cedar: |
 	wants("as a member", http.StatusForbidden, http.StatusOK)
 }
 
-func TestKubernetesSeesATemporaryGroup(t *testing.T) {
+func TestKubernetesImpersonationIncludesTemporaryGroup(t *testing.T) {
 	t.Parallel()
 	mesh := newClusterMesh(t, options{routes: "assertion: {groups: all}\n" + rootYAML})
 	mesh.approve("1", mesh.now.Add(time.Hour))
@@ -125,7 +125,7 @@ func TestKubernetesSeesATemporaryGroup(t *testing.T) {
 	}
 }
 
-func TestWhichConnectionsEndWithAMembership(t *testing.T) {
+func TestWithdrawnMembershipClosesDependentConnections(t *testing.T) {
 	t.Parallel()
 	const only, also = "[{groups: [temporary/root]}]", "[{groups: [temporary/root]}, {groups: [okta/finance]}]"
 	for name, tc := range map[string]struct {
@@ -139,9 +139,9 @@ func TestWhichConnectionsEndWithAMembership(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			var ahead atomic.Int64
+			var clockOffset atomic.Int64
 			mesh := newTestMesh(t, options{routes: tc.routes,
-				now: func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
+				now: func() time.Time { return time.Now().Add(time.Duration(clockOffset.Load())) }})
 			mesh.approve("1", mesh.now.Add(5*time.Minute))
 			c := mesh.webSocket(mesh.ana())
 
@@ -154,7 +154,7 @@ func TestWhichConnectionsEndWithAMembership(t *testing.T) {
 			}
 
 			mesh.approve("2", mesh.now.Add(time.Hour))
-			ahead.Store(int64(6 * time.Minute))
+			clockOffset.Store(int64(6 * time.Minute))
 			if mesh.apply(settingsYAML + tc.routes); !works() { // applying the configuration re-evaluates the connection
 				t.Fatal("the connection was closed although the membership was extended")
 			}

@@ -7,7 +7,7 @@ import (
 
 // The application's scripts could read the ticket from the URL of a page, so even a failed handoff
 // redirects to a URL without the ticket.
-func TestTheAddressOfATicketIsLeftWhateverIsWrong(t *testing.T) {
+func TestFailedHandoffRedirectsAwayFromTicketURL(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 

@@ -48,7 +48,7 @@ func (mesh *tracedMesh) spanOf(res *http.Response) (span otlp.Span) {
 	return span
 }
 
-func TestASpanDescribesARequestAndNotItsUser(t *testing.T) {
+func TestSpanDescribesRequestWithoutUserData(t *testing.T) {
 	t.Parallel()
 	mesh := newTracedMesh(t, options{routes: routesYAML + `---
 kind: Route
@@ -103,7 +103,7 @@ allow: [{anyone: true}]
 	}
 }
 
-func TestOnlyAnAuthenticatedCallerChoosesTheTrace(t *testing.T) {
+func TestOnlyAuthenticatedCallerContinuesTrace(t *testing.T) {
 	t.Parallel()
 	mesh := newTracedMesh(t, options{routes: strings.Replace(routesYAML, "allow: [{anyone: true}]",
 		"identity_providers: [okta]\nallow: [{anyone: true}]", 1)})
@@ -119,7 +119,7 @@ func TestOnlyAnAuthenticatedCallerChoosesTheTrace(t *testing.T) {
 			t.Errorf("case %d: the application got Traceparent %q, want the IDs of the span %v",
 				i, got.Get("Traceparent"), span.Message)
 		}
-		if record := mesh.kind(audit.KindDecision, i+1)[i]; record.TraceID != span.Trace {
+		if record := mesh.awaitRecords(audit.KindDecision, i+1)[i]; record.TraceID != span.Trace {
 			t.Errorf("case %d: trace ID in the audit record = %q, want the span's %q", i, record.TraceID, span.Trace)
 		}
 
@@ -134,12 +134,12 @@ func TestOnlyAnAuthenticatedCallerChoosesTheTrace(t *testing.T) {
 	}
 }
 
-func TestAServiceContinuesItsTrace(t *testing.T) {
+func TestServiceCallContinuesTrace(t *testing.T) {
 	t.Parallel()
 	const host = "shop.example.com"
-	s := newServices(t, options{tracer: tracing.New(tracing.Config{OTLP: "http://127.0.0.1:1"}, tracing.Node{})})
+	s := newServiceFixture(t, options{tracer: tracing.New(tracing.Config{OTLP: "http://127.0.0.1:1"}, tracing.Node{})})
 	r := s.request(http.MethodGet, host, "/", nil)
-	r.Header.Set("Authorization", "Bearer "+s.signed(host, s.now))
+	r.Header.Set("Authorization", "Bearer "+s.keyToken(host, s.now))
 	r.Header.Set("Traceparent", theirParent)
 	got := s.do(r).echo(t).Headers.Get("Traceparent")
 	if !strings.Contains(got, theirTrace) || strings.Contains(got, theirSpan) || !strings.HasSuffix(got, "-01") {
@@ -147,7 +147,7 @@ func TestAServiceContinuesItsTrace(t *testing.T) {
 	}
 }
 
-func TestWithoutTracingTheTraceContextIsPassedOn(t *testing.T) {
+func TestTraceContextIsForwardedWhenTracingIsOff(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	r := mesh.request(http.MethodGet, "open.example.com", "/", nil)
@@ -155,17 +155,17 @@ func TestWithoutTracingTheTraceContextIsPassedOn(t *testing.T) {
 	r.Header.Set("Tracestate", "a=1")
 
 	got := mesh.do(r).echo(t).Headers
-	if record := mesh.kind(audit.KindDecision, 1)[0]; got.Get("Traceparent") != theirParent ||
+	if record := mesh.awaitRecords(audit.KindDecision, 1)[0]; got.Get("Traceparent") != theirParent ||
 		got.Get("Tracestate") != "a=1" || record.TraceID != theirTrace {
 		t.Errorf("the application got headers %v, and the audit record has trace %q; want the caller's trace context in both",
 			got, record.TraceID)
 	}
 }
 
-func TestTheQuestionOfAnIngressHasASpan(t *testing.T) {
+func TestForwardAuthRequestHasSpan(t *testing.T) {
 	t.Parallel()
-	mesh := newTracedMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
-	res := mesh.ask(byParts("PUT", "billing.example.com", "/a"), mesh.ana(), map[string]string{"Traceparent": theirParent})
+	mesh := newTracedMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
+	res := mesh.forwardAuth(byParts("PUT", "billing.example.com", "/a"), mesh.ana(), map[string]string{"Traceparent": theirParent})
 	if span := mesh.spanOf(res.Response); span.Parent != theirSpan || span.Message.Name != "PUT /" ||
 		span.Attributes["iapmesh.route"] != "billing" || res.Header["Traceparent"] != nil {
 		t.Errorf("response headers %v, span %v; want no Traceparent header, and a child span \"PUT /\" for the route billing",
@@ -173,7 +173,7 @@ func TestTheQuestionOfAnIngressHasASpan(t *testing.T) {
 	}
 }
 
-func TestTheSpanOfAWebSocketEndsWithIt(t *testing.T) {
+func TestWebSocketSpanEndsWhenConnectionCloses(t *testing.T) {
 	t.Parallel()
 	mesh := newTracedMesh(t, options{})
 	c, res, err := websocket.Dial(t.Context(), mesh.server.URL+"/ws", &websocket.DialOptions{Host: "open.example.com"})

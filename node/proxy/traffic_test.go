@@ -71,7 +71,7 @@ func TestTrafficCountsEachGatewayLoginOnce(t *testing.T) {
 				_ = ws.CloseNow()
 			}
 
-			reader.Window.Until = mesh.kind(audit.KindDecision, 0)[0].Time.Add(30 * time.Minute)
+			reader.Window.Until = mesh.awaitRecords(audit.KindDecision, 0)[0].Time.Add(30 * time.Minute)
 			mesh.eventually("5 requests, 2 errors and 1 refusal are counted", func() bool {
 				routes, _ := reader.Totals(t.Context(), func(string) bool { return true })
 				c := routes["db"]

@@ -142,7 +142,7 @@ func (mesh tcpMesh) connect(cookie *http.Cookie) (*net.TCPConn, <-chan error) {
 	return user.(*net.TCPConn), ended
 }
 
-func TestATCPApplicationGetsAllAndAnswersAfterwards(t *testing.T) {
+func TestTunnelSupportsHalfClose(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMesh(t)
 	user, ended := mesh.connect(mesh.ana())
@@ -166,19 +166,19 @@ func TestATCPApplicationGetsAllAndAnswersAfterwards(t *testing.T) {
 		t.Errorf("the tunnel ended with %v, want no error", err)
 	}
 
-	d := mesh.kind("decision", 1)[0]
+	d := mesh.awaitRecords("decision", 1)[0]
 	if d.Method != "CONNECT" || d.Host != "db.example.com:"+mesh.port || d.Path != "" || d.Destination != "tcp://127.0.0.1:"+mesh.port ||
 		d.Actor.Email != "ana@example.com" || d.Decision != "allow" {
 		t.Errorf("decision record = %+v, want an allowed CONNECT by ana to db.example.com with the TCP upstream", d)
 	}
-	o := mesh.kind("outcome", 1)[0]
+	o := mesh.awaitRecords("outcome", 1)[0]
 	if o.BytesIn != int64(len(question)) || o.BytesOut != int64(len(answer)) || o.DurationMS <= 0 || o.Reason != "" {
 		t.Errorf("outcome record = %+v, want %d bytes in, %d bytes out, a duration and no reason",
 			o, len(question), len(answer))
 	}
 }
 
-func TestAConnectionEndsWithItsPermission(t *testing.T) {
+func TestTunnelClosesWhenAccessIsLost(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		end    func(mesh tcpMesh, sid string)
@@ -216,7 +216,7 @@ func TestAConnectionEndsWithItsPermission(t *testing.T) {
 				t.Errorf("the client read %q and a clean EOF, want a read error", rest)
 			}
 
-			if o := mesh.kind("outcome", 1)[0]; o.Reason == "" || o.BytesOut != int64(len(hello)) {
+			if o := mesh.awaitRecords("outcome", 1)[0]; o.Reason == "" || o.BytesOut != int64(len(hello)) {
 				t.Errorf("outcome record = %+v, want a reason and %d bytes out", o, len(hello))
 			}
 			mesh.eventually("no stream or request is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
@@ -224,7 +224,7 @@ func TestAConnectionEndsWithItsPermission(t *testing.T) {
 	}
 }
 
-func TestAnApplicationBreaksAConnection(t *testing.T) {
+func TestUpstreamResetPropagatesThroughTunnel(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMeshOf(t, options{}, func(c net.Conn) {
 		_, _ = io.WriteString(c, "half of")
@@ -248,12 +248,12 @@ func TestAnApplicationBreaksAConnection(t *testing.T) {
 		t.Errorf("the tunnel ended with %v, want the close reason %s", err, tunnel.Broken)
 	}
 
-	if o := mesh.kind("outcome", 1)[0]; !strings.Contains(o.Reason, "the application broke the connection") {
+	if o := mesh.awaitRecords("outcome", 1)[0]; !strings.Contains(o.Reason, "the application broke the connection") {
 		t.Errorf("outcome record = %+v, want the reason \"the application broke the connection\"", o)
 	}
 }
 
-func TestWhoCannotConnectIsToldWhy(t *testing.T) {
+func TestRefusedTunnelReportsStatusAndCode(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMesh(t)
 	staff, _ := mesh.signInAs("okta/staff")
@@ -295,7 +295,7 @@ func TestWhoCannotConnectIsToldWhy(t *testing.T) {
 	}
 }
 
-func TestAProgramConnectsWithAToken(t *testing.T) {
+func TestTunnelAcceptsBearerToken(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMesh(t)
 	ws, _, err := mesh.dial("billing.example.com", mesh.port, nil, "Authorization", "Bearer "+mesh.ana().Value)
@@ -311,7 +311,7 @@ func TestAProgramConnectsWithAToken(t *testing.T) {
 	}
 }
 
-func TestAHostMayHaveAWebsiteBesideTCP(t *testing.T) {
+func TestHostCanServeHTTPAndTCPRoutes(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMesh(t)
 	if res := mesh.get("billing.example.com", "/", mesh.ana()); res.StatusCode != http.StatusOK {
@@ -351,13 +351,13 @@ func BenchmarkTunnel(b *testing.B) {
 			}
 
 			b.SetBytes(int64(len(block)))
-			before := cpu(b)
+			before := cpuTime(b)
 			for b.Loop() {
 				if err := pass(user); err != nil {
 					b.Fatal(err)
 				}
 			}
-			b.ReportMetric(float64((cpu(b)-before).Microseconds())/float64(b.N), "cpu-µs/MiB")
+			b.ReportMetric(float64((cpuTime(b)-before).Microseconds())/float64(b.N), "cpu-µs/MiB")
 		})
 	}
 

@@ -123,7 +123,7 @@ func (mesh *uploadMesh) startPaused(ctx context.Context, kind uploadKind, size i
 
 // waitForFreeMemory waits until the proxy's whole memory budget is available again. It ignores optional
 // memory, which idle connections to another proxy may still hold.
-func (mesh *uploadMesh) releasesAll(p *proxy.Proxy, memory int64) {
+func (mesh *uploadMesh) waitForFreeMemory(p *proxy.Proxy, memory int64) {
 	mesh.eventually("all memory is free", func() bool {
 		slot, ok := p.Limiter().Acquire(new(shed.Route), memory, 0)
 		slot.Release()
@@ -159,7 +159,7 @@ func TestSlowUploadsAreNotShed(t *testing.T) {
 					t.Errorf("the upload failed with %q, want success", result)
 				}
 			}
-			mesh.releasesAll(mesh.front, memory)
+			mesh.waitForFreeMemory(mesh.front, memory)
 		})
 	}
 }
@@ -217,13 +217,13 @@ func TestUploadsAreShedWhenTheApplicationStopsReading(t *testing.T) {
 			}
 
 			mesh.eventually("the audit log has the reason for shedding the upload", func() bool {
-				return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
+				return slices.ContainsFunc(mesh.awaitRecords(audit.KindOutcome, 0), func(r audit.Record) bool {
 					return strings.Contains(r.Reason, "no room for more request data")
 				})
 			})
 
 			leave()
-			mesh.releasesAll(limited, memory)
+			mesh.waitForFreeMemory(limited, memory)
 			if len(began) > 0 {
 				t.Error("the application received an upload twice, want no retry")
 			}
@@ -231,7 +231,7 @@ func TestUploadsAreShedWhenTheApplicationStopsReading(t *testing.T) {
 	}
 }
 
-func TestFrameBufferForTheUpstreamIsCharged(t *testing.T) {
+func TestUpstreamFrameBufferCountsAgainstMemoryBudget(t *testing.T) {
 	t.Parallel()
 	mesh := newUploadMesh(t, 512<<10, 1<<20, func(_ http.ResponseWriter, r *http.Request) { io.Copy(io.Discard, r.Body) })
 	mesh.client.ForceAttemptHTTP2 = false
@@ -378,7 +378,7 @@ func readsOneWindow(_ http.ResponseWriter, r *http.Request) {
 	<-r.Context().Done()
 }
 
-func TestStalledUploadsLeaveRoomOnTheirConnection(t *testing.T) {
+func TestStalledUploadsDoNotExhaustConnectionWindow(t *testing.T) {
 	t.Parallel()
 	const memory = 16 * inflow.Window
 	mesh := newUploadMesh(t, memory, 16<<10, readsOneWindow)
@@ -394,7 +394,7 @@ func TestStalledUploadsLeaveRoomOnTheirConnection(t *testing.T) {
 	}
 
 	conn.Close()
-	mesh.releasesAll(mesh.front, memory)
+	mesh.waitForFreeMemory(mesh.front, memory)
 }
 
 func TestStalledUploadsWithinTheRoutesShareAreNotInterrupted(t *testing.T) {
@@ -416,7 +416,7 @@ func TestStalledUploadsWithinTheRoutesShareAreNotInterrupted(t *testing.T) {
 	}
 }
 
-func TestUploadIsHeldToItsWindow(t *testing.T) {
+func TestUploadCannotExceedFlowControlWindow(t *testing.T) {
 	t.Parallel()
 	mesh := newUploadMesh(t, 16*inflow.Window, 16<<10, readsOneWindow)
 	c, conn := mesh.rawClient(t)

@@ -64,14 +64,14 @@ func assertedIdentity(t *testing.T, h http.Header) (who client.Identity) {
 
 func TestApplicationReceivesUsernameAndBareGroups(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: usernameRoutes, asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: usernameRoutes, ingresses: "127.0.0.0/8"})
 	cookie := mesh.signInWithLogin("Ana", "okta/eng", "okta/temporary/oncall")
 
 	forged := mesh.request(http.MethodGet, "git.example.com", "/", cookie)
 	forged.Header.Set("Remote-User", "bob")
 	for name, h := range map[string]http.Header{
 		"proxied":                mesh.do(forged).echo(t).Headers,
-		"forward authentication": mesh.ask(byURL("GET", "git.example.com", "/"), cookie, nil).Header,
+		"forward authentication": mesh.forwardAuth(byURL("GET", "git.example.com", "/"), cookie, nil).Header,
 	} {
 		if !slices.Equal(h["Remote-User"], []string{"Ana"}) || h.Get("Remote-Groups") != "eng" {
 			t.Errorf("%s: headers = %v, want the user Ana in the group eng", name, h)
@@ -90,7 +90,7 @@ func TestApplicationReceivesUsernameAndBareGroups(t *testing.T) {
 func TestUserWithoutUsernameIsRefused(t *testing.T) {
 	t.Parallel()
 	for login, why := range map[string]string{"": "no claim login", "root": "reserved for a system account"} {
-		mesh := newTestMesh(t, options{routes: usernameRoutes, asking: "127.0.0.0/8"})
+		mesh := newTestMesh(t, options{routes: usernameRoutes, ingresses: "127.0.0.0/8"})
 		cookie := mesh.signInWithLogin(login, "okta/eng")
 
 		r := mesh.request(http.MethodGet, "git.example.com", "/", cookie)
@@ -100,11 +100,11 @@ func TestUserWithoutUsernameIsRefused(t *testing.T) {
 			!strings.Contains(res.body, why) || !strings.Contains(res.body, "sign_in?account=other") {
 			t.Errorf("login %q: got %s, want 403 with %q and a new sign-in:\n%s", login, res.Status, why, res.body)
 		}
-		if d := mesh.kind("decision", 1)[0]; d.Decision != "deny" || !strings.Contains(d.Reason, why) {
+		if d := mesh.awaitRecords("decision", 1)[0]; d.Decision != "deny" || !strings.Contains(d.Reason, why) {
 			t.Errorf("login %q: record = %+v, want a denial with %q", login, d, why)
 		}
 
-		if res := mesh.ask(byURL("GET", "git.example.com", "/"), cookie, nil); res.StatusCode != http.StatusForbidden {
+		if res := mesh.forwardAuth(byURL("GET", "git.example.com", "/"), cookie, nil); res.StatusCode != http.StatusForbidden {
 			t.Errorf("login %q: forward authentication = %s, want 403", login, res.Status)
 		}
 		if res := mesh.get("plain.example.com", "/", cookie); res.StatusCode != http.StatusOK {

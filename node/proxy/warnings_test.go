@@ -41,7 +41,7 @@ func (mesh *testMesh) warningsLater() func() string {
 	}
 }
 
-func TestASecretThatCannotBeUsedIsAWarningWithoutRequests(t *testing.T) {
+func TestUnusableSecretCausesWarningWithoutTraffic(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ fields, stored, want string }{
 		"a header":     {"upstreams: [{url: 'http://APP'}], secret_headers: {X-Token: s}", "", "there is no secret"},
@@ -77,7 +77,7 @@ func TestASecretThatCannotBeUsedIsAWarningWithoutRequests(t *testing.T) {
 	}
 }
 
-func TestANodeThatPassesRequestsOnNeedsNoSecret(t *testing.T) {
+func TestRelayingProxyDoesNotWarnAboutMissingSecret(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML + "secret_headers: {X-Token: s}\n"}, "us")
 	mesh.near.Warnings()
@@ -100,7 +100,7 @@ func (s *fullSpool) Healthy() error {
 	return nil
 }
 
-func TestASpoolWithoutRoomIsAWarningOfTheRoutesThatNeedIt(t *testing.T) {
+func TestFullSpoolWarnsAboutRoutesThatRequireAudit(t *testing.T) {
 	t.Parallel()
 	s := &fullSpool{}
 	mesh := newTestMesh(t, options{spool: s, routes: farRoutesYAML + "audit: {on_failure: serve}\n"})
@@ -113,11 +113,11 @@ func TestASpoolWithoutRoomIsAWarningOfTheRoutesThatNeedIt(t *testing.T) {
 	}
 }
 
-func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
+func TestErrorPageDistinguishesOfflineSiteFromApplicationFailure(t *testing.T) {
 	t.Parallel()
 	const offline, itself = "no connection to the network where the application runs", "the application itself has a problem"
 	mesh := newFarMesh(t, options{routes: strings.ReplaceAll(farRoutesYAML, "http://APP", "unix:/nonexistent")}, "us")
-	says := func(want string) {
+	wantErrorPage := func(want string) {
 		t.Helper()
 		r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 		r.Header.Set("Accept", "text/html")
@@ -127,10 +127,10 @@ func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 	}
 
 	mesh.down.Store(new("us"))
-	says(offline)
+	wantErrorPage(offline)
 
 	mesh.down.Store(nil)
-	says(itself)
+	wantErrorPage(itself)
 
 	var vanishing atomic.Pointer[farMesh] // the mesh whose links are cut while the request is in flight
 	cut := func(http.ResponseWriter, *http.Request) {
@@ -140,10 +140,10 @@ func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 	}
 	mesh = newFarMesh(t, options{routes: farRoutesYAML, app: http.HandlerFunc(cut)}, "us")
 	vanishing.Store(mesh)
-	says("no response from the network where the application runs")
+	wantErrorPage("no response from the network where the application runs")
 }
 
-func TestAReportCountsTheCausesThatItLeavesOut(t *testing.T) {
+func TestWarningsSummarizeRoutesBeyondLimit(t *testing.T) {
 	t.Parallel()
 	var routes string
 	for i := range 20 {

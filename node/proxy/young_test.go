@@ -10,7 +10,7 @@ import (
 
 // The gate does not watch a request during its first milliseconds. A revocation in that time must still
 // take effect.
-func TestARevocationEndsAYoungRequest(t *testing.T) {
+func TestRevocationAbortsRequestThatJustStarted(t *testing.T) {
 	t.Parallel()
 	var mesh *testMesh
 	mesh = newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -34,10 +34,10 @@ func TestARevocationEndsAYoungRequest(t *testing.T) {
 	}
 }
 
-func TestARevocationWhileTheRecordIsWrittenKeepsTheRequestFromTheApplication(t *testing.T) {
+func TestRevocationDuringAuditWriteStopsForwarding(t *testing.T) {
 	t.Parallel()
 	d, called := &disk{}, make(chan struct{}, 1)
-	mesh := newTestMesh(t, options{routes: durableRoutes("before_forward", "refuse"), app: saying(called), files: d.open})
+	mesh := newTestMesh(t, options{routes: durableRoutes("before_forward", "refuse"), app: secretApp(called), files: d.open})
 	mesh.get("billing.example.com", "/", mesh.ana()) // open the upstream connection in advance
 	<-called
 
@@ -46,7 +46,7 @@ func TestARevocationWhileTheRecordIsWrittenKeepsTheRequestFromTheApplication(t *
 	defer release()
 	answered := make(chan response, 1)
 	go func() { answered <- mesh.get("billing.example.com", "/", cookie) }()
-	mesh.kind(audit.KindDecision, 2)
+	mesh.awaitRecords(audit.KindDecision, 2)
 
 	mesh.revoke(sid)
 	release()

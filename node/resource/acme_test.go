@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestCertificatesAreObtainedForAllHosts(t *testing.T) {
+func TestACMEHostsCoversAllConfiguredHosts(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("mesh.yaml", []byte(`
 kind: Settings
@@ -53,7 +53,7 @@ redirect: https://new.example.com/
 	}
 }
 
-func TestAnExternalAccountIsComplete(t *testing.T) {
+func TestIncompleteACMEExternalAccountIsRejected(t *testing.T) {
 	t.Parallel()
 	const ca = "directory_url: https://ca.example.com/dir, "
 

@@ -79,7 +79,7 @@ func TestMatch(t *testing.T) {
 	}
 }
 
-func TestAnotherSpellingLeadsElsewhere(t *testing.T) {
+func TestLeadsElsewhereDetectsAlternativePathSpellings(t *testing.T) {
 	t.Parallel()
 	c, err := compile(t, routes("root=a.example.com/", "api=a.example.com/Api", "spec=a.example.com/api.yaml",
 		"wild=*.example.com/", "only=b.example.com/x")+
@@ -112,7 +112,7 @@ func TestAnotherSpellingLeadsElsewhere(t *testing.T) {
 	}
 }
 
-func TestSelected(t *testing.T) {
+func TestRouteSelectorMatching(t *testing.T) {
 	t.Parallel()
 	r := &resource.Route{Name: "billing-eu", Tags: map[string]string{"team": "finance", "empty": ""}}
 	for selector, want := range map[string]bool{
@@ -131,7 +131,7 @@ func TestSelected(t *testing.T) {
 const settings = "kind: Settings\nname: mesh\nissuer: https://auth.example.com\nsign_in_host: " +
 	"auth.example.com\n"
 
-func TestCompileChecksDocumentsTogether(t *testing.T) {
+func TestCompileRejectsInconsistentDocuments(t *testing.T) {
 	t.Parallel()
 	signsIn := "---\nkind: Route\nname: r\nhosts: [r.example.com]\nupstreams: [{url: " +
 		"'http://a:1'}]\nidentity_providers: [oktta]\n"
@@ -172,7 +172,7 @@ func TestCompileChecksDocumentsTogether(t *testing.T) {
 	}
 }
 
-func TestDigestNamesContentAlone(t *testing.T) {
+func TestDigestIgnoresDocumentOrder(t *testing.T) {
 	t.Parallel()
 	one, two := routes("a=h.example.com/x"), routes("b=h.example.com/y")
 	ab, err := compile(t, one+two)
@@ -194,7 +194,7 @@ func TestDigestNamesContentAlone(t *testing.T) {
 	}
 }
 
-func TestEachFieldIsHeldToItsRule(t *testing.T) {
+func TestParseRejectsInvalidFieldValues(t *testing.T) {
 	t.Parallel()
 	route := "kind: Route\nname: r\nhosts: [r.example.com]\nupstreams: [{url: 'http://a:1'}]\n"
 	provider := "kind: IdentityProvider\nname: p\noidc: {issuer: 'https://o.example.com', client_id: c}\n"
@@ -329,7 +329,7 @@ func TestEachFieldIsHeldToItsRule(t *testing.T) {
 
 // An unset rotation period means the default, and zero disables the rotation. Both must survive a round
 // trip through canonical JSON.
-func TestSchedulesOfCustody(t *testing.T) {
+func TestSecretRotationPeriods(t *testing.T) {
 	t.Parallel()
 	type periods struct{ ca, group, gossip time.Duration }
 	for extra, want := range map[string]periods{
@@ -367,7 +367,7 @@ func TestSchedulesOfCustody(t *testing.T) {
 	}
 }
 
-func TestTCPRoutesOfAHost(t *testing.T) {
+func TestTCPRoutesMatchByHostAndPort(t *testing.T) {
 	t.Parallel()
 	website := routes("web=db.example.com/", "other=x.example.com/")
 	db, ssh := tcpRoute("tcp://a:5432", "tcp://b:5432"), strings.Replace(tcpRoute("tcp://a:22"), "name: r", "name: ssh", 1)
@@ -397,7 +397,7 @@ func TestTCPRoutesOfAHost(t *testing.T) {
 
 // Terraform validates one document at a time. Check must accept references to documents that may come
 // later, but report the document's own mistakes.
-func TestADocumentIsCheckedAlone(t *testing.T) {
+func TestCheckValidatesSingleDocument(t *testing.T) {
 	t.Parallel()
 	const route = "kind: Route\nname: r\nhosts: [a.test]\nidentity_providers: [okta]\nzone: internal\n"
 	for name, tc := range map[string]struct{ text, want string }{

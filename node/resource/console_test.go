@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestTheConsoleHasAHostThatNoProxyServes(t *testing.T) {
+func TestConsoleHostAndRoleValidation(t *testing.T) {
 	t.Parallel()
 	const rest = `
 ---

@@ -47,14 +47,14 @@ func deviceRoute(fields string) string {
 func TestDeviceAuthorityValidation(t *testing.T) {
 	t.Parallel()
 	ca := deviceCA(1)
-	laptops := func(ca string, fields ...string) string { return slipMesh + authority("laptops", ca, fields...) }
+	laptops := func(ca string, fields ...string) string { return baseMeshYAML + authority("laptops", ca, fields...) }
 	at := func(url string) string { return strings.Replace(laptops(ca), "https://device.example.com", url, 1) }
 
 	for name, tc := range map[string]struct{ text, want string }{
 		"one CA":             {laptops(ca), ""},
 		"all fields":         {laptops(ca+deviceCA(2), "id: san_uri", "crl_url: http://pki.example.com/a.crl"), ""},
 		"a renewed CA":       {laptops(ca + seededCertificate(1, 2, true)), ""},
-		"no CA":              {slipMesh + "--- {kind: DeviceAuthority, name: laptops}", "ca: is required"},
+		"no CA":              {baseMeshYAML + "--- {kind: DeviceAuthority, name: laptops}", "ca: is required"},
 		"a path":             {laptops("/etc/mdm/ca.pem"), "ca: "},
 		"a leaf":             {laptops(seededCertificate(1, 1, false)), `ca: "CN=mdm-1" is not a CA`},
 		"a private key":      {laptops(ca + pemOf("PRIVATE KEY", []byte("secret"))), "PRIVATE KEY"},
@@ -90,9 +90,9 @@ func TestDeviceAuthorityValidation(t *testing.T) {
 	}
 }
 
-func TestDeviceCAOf(t *testing.T) {
+func TestDeviceCAOfMatchesAuthorityNameAndKey(t *testing.T) {
 	t.Parallel()
-	before, _, _ := applyAfter(nil, slipMesh+authority("laptops", deviceCA(1)))
+	before, _, _ := applyAfter(nil, baseMeshYAML+authority("laptops", deviceCA(1)))
 	d := &identity.Device{Authority: "laptops", CA: before.DeviceCAs[0].Fingerprint}
 
 	for name, tc := range map[string]struct {
@@ -103,14 +103,14 @@ func TestDeviceCAOf(t *testing.T) {
 		"another key":          {authority("laptops", deviceCA(2)), false},
 		"another name":         {authority("phones", deviceCA(1)), false},
 	} {
-		after, _, _ := applyAfter(nil, slipMesh+tc.authorities)
+		after, _, _ := applyAfter(nil, baseMeshYAML+tc.authorities)
 		if got := after.DeviceCAOf(d) != nil; got != tc.want {
 			t.Errorf("%s: DeviceCAOf found a CA = %t, want %t", name, got, tc.want)
 		}
 	}
 }
 
-func TestRulesThatNobodyCanMeetAreWarnedOf(t *testing.T) {
+func TestUnsatisfiableRulesCauseWarnings(t *testing.T) {
 	t.Parallel()
 	const github = "--- {kind: IdentityProvider, name: hub, preset: github, oidc: {client_id: c, " +
 		"client_secret: {secret: s}}}\n"
@@ -124,7 +124,7 @@ func TestRulesThatNobodyCanMeetAreWarnedOf(t *testing.T) {
 		`{services: [ci], devices: laptops}`:               "allow[0]: it matches no Service",
 		`{groups: [okta/eng, service/builds], acr: phr}`:   "allow[0]: it matches no Service",
 	} {
-		_, got, said := applyAfter(nil, slipMesh+github+dex+twoAuthorities()+
+		_, got, said := applyAfter(nil, baseMeshYAML+github+dex+twoAuthorities()+
 			deviceRoute("identity_providers: [okta, hub, dex], allow: ["+rule+"]"))
 		if got == refused || (got == silent) != (want == "") || !strings.Contains(said, want) {
 			t.Errorf("rule %s: apply result = %s with %q, want the warning %q (empty means none)", rule, got, said, want)
@@ -132,9 +132,9 @@ func TestRulesThatNobodyCanMeetAreWarnedOf(t *testing.T) {
 	}
 }
 
-func TestARuleForAnyoneWithADeviceIsNotPublic(t *testing.T) {
+func TestAnyoneRuleWithDeviceIsNotPublic(t *testing.T) {
 	t.Parallel()
-	config, _, said := applyAfter(nil, slipMesh+twoAuthorities()+
+	config, _, said := applyAfter(nil, baseMeshYAML+twoAuthorities()+
 		deviceRoute("allow: [{anyone: true, devices: laptops}, {anyone: true, acr: phr}, {groups: [okta/eng]}]"))
 	if got := config.Widenings(nil); len(got) > 0 || len(config.MissingProviders()) != 1 {
 		t.Errorf("widenings = %q (apply said %q), want none, and one route that lacks a provider", got, said)

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestAuthoritySaysWhichPartOfACertificateNamesTheDevice(t *testing.T) {
+func TestAuthorityIDSelectsDeviceNameFromCertificate(t *testing.T) {
 	t.Parallel()
 	ca, err := mdm.New("Laptops")
 	if err != nil {

@@ -48,7 +48,7 @@ func TestToolRulesWithoutEndpointWarn(t *testing.T) {
 	}
 }
 
-func TestAtRootExcludesAPath(t *testing.T) {
+func TestMCPAtRootCannotBeCombinedWithPath(t *testing.T) {
 	t.Parallel()
 	_, err := resource.Parse("mesh.yaml", []byte(toolRoute+"path: /mcp\nmcp: {at_root: true}"))
 	if err == nil || !strings.Contains(err.Error(), "mcp.at_root: cannot be used with path") {
@@ -56,7 +56,7 @@ func TestAtRootExcludesAPath(t *testing.T) {
 	}
 }
 
-func TestADenialBelowTheEndpointNamesIt(t *testing.T) {
+func TestDenialBelowMCPEndpointNamesEndpoint(t *testing.T) {
 	t.Parallel()
 	config, _ := compileText(t, toolRoute+"path: /mcp\nmcp: {}\nallow: [{anyone: true, tools: [a]}]")
 	r := &policy.Request{Anonymous: true, Route: "t", Method: "GET", Host: "t.example.com", Path: "/mcp/export",

@@ -63,7 +63,7 @@ func withControlText(v reflect.Value, path string, check func(path string)) {
 
 func TestValidationErrorsEscapeEveryField(t *testing.T) {
 	t.Parallel()
-	docs := must.Get(resource.Parse("mesh.yaml", []byte(everything)))
+	docs := must.Get(resource.Parse("mesh.yaml", []byte(allKindsYAML)))
 	for i, doc := range docs {
 		refused := 0
 		withControlText(reflect.ValueOf(doc.Spec).Elem(), doc.Ref().Kind, func(path string) {

@@ -22,7 +22,7 @@ const (
 )
 
 func fleetOf(upstreams, fields string) string {
-	return slipMesh + `--- {kind: Route, name: fleet, hosts: ["*.ssh.example.com", "*.s.example"], ` +
+	return baseMeshYAML + `--- {kind: Route, name: fleet, hosts: ["*.ssh.example.com", "*.s.example"], ` +
 		"identity_providers: [okta, corp], upstreams: [" + upstreams + "], " + fields + "}\n"
 }
 
@@ -32,7 +32,7 @@ func loginAt(host, account string, who identity.Identity) policy.Request {
 		Now: time.Date(2027, 1, 4, 12, 0, 0, 0, time.UTC)}
 }
 
-func TestFleetsAreChecked(t *testing.T) {
+func TestSSHFleetRouteValidation(t *testing.T) {
 	t.Parallel()
 	change := strings.NewReplacer
 	for _, tc := range []struct {
@@ -64,12 +64,12 @@ func TestFleetsAreChecked(t *testing.T) {
 		{change("*.s.example", "s.example").Replace(fleetOf(listed, twoAccounts)), refused, "the host needs a wildcard"},
 	} {
 		if _, got, said := applyAfter(nil, tc.text); got != tc.want || !strings.Contains(said, tc.says) {
-			t.Errorf("%s\napply result = %s with %q, want %s with %q", tc.text[len(slipMesh):], got, said, tc.want, tc.says)
+			t.Errorf("%s\napply result = %s with %q, want %s with %q", tc.text[len(baseMeshYAML):], got, said, tc.want, tc.says)
 		}
 	}
 }
 
-func TestRulesNameServers(t *testing.T) {
+func TestRulesRestrictAccessBySSHServerName(t *testing.T) {
 	t.Parallel()
 	const rules = twoAccounts + ", allow: [{authenticated: true, servers: [web-*, db-1]}], " +
 		"deny: [{servers: web-2, accounts: root}]"
@@ -96,7 +96,7 @@ func TestRulesNameServers(t *testing.T) {
 	}
 }
 
-func TestRulesForServersFollowTheHostsOfTheirRoute(t *testing.T) {
+func TestServerDenyRuleAppliesAfterHostChange(t *testing.T) {
 	t.Parallel()
 	text := fleetOf(listed, twoAccounts+", allow: [{authenticated: true}], deny: [{servers: db-1}]")
 	before, _, _ := applyAfter(nil, text)
@@ -107,7 +107,7 @@ func TestRulesForServersFollowTheHostsOfTheirRoute(t *testing.T) {
 	}
 }
 
-func TestTheRegionOfTheServerDecidesAgain(t *testing.T) {
+func TestPolicyIsReevaluatedInServersRegion(t *testing.T) {
 	t.Parallel()
 	c, _ := compileText(t, fleetOf(listed, twoAccounts+", allow: [{authenticated: true}]")+
 		`--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource) `+

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestRoutesWithAGateway(t *testing.T) {
+func TestGatewayRouteValidation(t *testing.T) {
 	t.Parallel()
 	const (
 		key      = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"
@@ -77,9 +77,9 @@ func TestRoutesWithAGateway(t *testing.T) {
 	}
 }
 
-func TestNoPolicyOpensMySQLToAnyone(t *testing.T) {
+func TestMySQLRouteRequiresSignInDespitePermitAllPolicy(t *testing.T) {
 	t.Parallel()
-	c, _ := compileText(t, slipMesh+`--- {kind: Policy, name: p, cedar: '@id("p") permit (principal, action, resource);'}
+	c, _ := compileText(t, baseMeshYAML+`--- {kind: Policy, name: p, cedar: '@id("p") permit (principal, action, resource);'}
 --- {kind: Route, name: db, hosts: [db.example.com], identity_providers: [okta], mysql: {accounts: {a: a}},
   upstreams: [{url: "mysql://a:22"}]}`)
 	for subject, want := range map[string]bool{"okta/ana": true, "corp/ana": false, "": false} {

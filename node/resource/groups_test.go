@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestSettingsOfAProviderForGroups(t *testing.T) {
+func TestProviderGroupSettingsValidation(t *testing.T) {
 	t.Parallel()
 	const (
 		oidc   = "oidc: {issuer: https://idp.example.com, client_id: c"

@@ -47,7 +47,7 @@ func eachMapping(t reflect.Type, f func(keys, switches []string)) {
 }
 
 // The mesh.yaml parser and the Terraform provider both get their "did you mean" hints from names.Suggest.
-func TestNoHintForAKeyWidensAccess(t *testing.T) {
+func TestKeySuggestionsNeverWidenAccess(t *testing.T) {
 	t.Parallel()
 	check := func(keys, switches []string) {
 		never := func(word, key string) {
@@ -80,7 +80,7 @@ func TestNoHintForAKeyWidensAccess(t *testing.T) {
 	}
 }
 
-func TestNoErrorAboutARuleSuggestsAWiderOne(t *testing.T) {
+func TestRuleErrorsNeverSuggestWiderRule(t *testing.T) {
 	t.Parallel()
 	const route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
 	cedar := func(principal string) string {

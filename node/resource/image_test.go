@@ -34,7 +34,7 @@ func withImages(logo, icon string) (*resource.Configuration, error) {
 	return resource.Compile(docs, nil)
 }
 
-func TestLogosAndIconsAreImagesThatLoadNothing(t *testing.T) {
+func TestLogosAndIconsMustBeSelfContainedImages(t *testing.T) {
 	t.Parallel()
 	var asPNG, asJPEG bytes.Buffer
 	picture := image.NewGray(image.Rect(0, 0, 4, 4))
@@ -82,7 +82,7 @@ func TestLogosAndIconsAreImagesThatLoadNothing(t *testing.T) {
 	}
 }
 
-func TestAnIconMayBeAFewCharacters(t *testing.T) {
+func TestIconMayBeShortTextOrEmoji(t *testing.T) {
 	t.Parallel()
 	for icon, valid := range map[string]bool{"HR": true, "CRM": true, "📊": true, "👩🏽\u200d💻": true, "🇵🇹": true,
 		"Wiki": false, " ": false, "a\u202e": false, "\u0301": false, "a" + strings.Repeat("\u0301", 30): false} {

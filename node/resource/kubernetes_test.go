@@ -18,7 +18,7 @@ func clusterRoute(fields string) ([]resource.Document, error) {
 		fields+"}"))
 }
 
-func TestKubernetesFields(t *testing.T) {
+func TestKubernetesRouteValidation(t *testing.T) {
 	t.Parallel()
 	for fields, refused := range map[string]string{
 		clusterUpstream + "assertion: {groups: all}":                  "",
@@ -40,7 +40,7 @@ func TestKubernetesFields(t *testing.T) {
 }
 
 // The proxies, explain, diff and policy tests all call Configuration.Decide, so this test covers them all.
-func TestReadingKubernetesOpensNoConnection(t *testing.T) {
+func TestKubernetesReadAccessExcludesExecAndProxy(t *testing.T) {
 	t.Parallel()
 	docs, err := clusterRoute(clusterUpstream + "allow: [{anyone: true, methods: read}]")
 	if err != nil {
@@ -82,7 +82,7 @@ func TestReadingKubernetesOpensNoConnection(t *testing.T) {
 	}
 }
 
-func TestKubernetesProxyToken(t *testing.T) {
+func TestKubernetesProxyTokenValidation(t *testing.T) {
 	t.Parallel()
 	const good = `upstreams: [{url: "https://kubernetes.default.svc", region: eu}]`
 	for fields, refused := range map[string]string{

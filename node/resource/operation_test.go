@@ -13,7 +13,7 @@ import (
 
 const toolRoute = "kind: Route\nname: t\nhosts: [t.example.com]\nupstreams: [{url: 'http://10.0.0.9:8080'}]\n"
 
-func TestRulesNeedAProtocolWithToolsOrAccounts(t *testing.T) {
+func TestToolAndAccountRulesRequireMatchingProtocol(t *testing.T) {
 	t.Parallel()
 	for fields, refused := range map[string]string{
 		"mcp: {}\nallow: [{anyone: true, tools: [a]}]\ndeny: [{tools: b}]": "",
@@ -43,7 +43,7 @@ func compileText(t *testing.T, text string) (*resource.Configuration, []resource
 	return config, docs
 }
 
-func TestReviewOfCedarThatReadsTools(t *testing.T) {
+func TestReviewFlagsCedarThatReadsUnavailableContext(t *testing.T) {
 	t.Parallel()
 	const one, zone = `resource == Route::"t"`, `resource in Zone::"z"`
 	for _, c := range []struct {
@@ -73,7 +73,7 @@ func TestReviewOfCedarThatReadsTools(t *testing.T) {
 
 // Tool calls that arrive through the plain route are not inspected, and the server may treat /mcp.json as
 // /mcp.
-func TestAPlainRouteLeadsToNoMCPServerByAFormat(t *testing.T) {
+func TestPlainRouteCannotReachMCPEndpointViaFormatSuffix(t *testing.T) {
 	t.Parallel()
 	config, _ := compileText(t, toolRoute+"allow: [{anyone: true}]\n---\n"+
 		strings.Replace(toolRoute, "name: t", "name: m", 1)+"path: /mcp\nmcp: {}\nallow: [{anyone: true, tools: [a]}]")

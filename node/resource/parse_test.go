@@ -12,7 +12,7 @@ import (
 )
 
 // allKindsYAML holds one valid resource of each kind.
-var everything = `
+var allKindsYAML = `
 kind: Settings
 name: mesh
 issuer: https://auth.example.com
@@ -80,7 +80,7 @@ trusted_origins: ["https://shop.example.com:8443", "chrome-extension://abc"]
 
 func TestEveryKindParsesAndCompiles(t *testing.T) {
 	t.Parallel()
-	docs, err := resource.Parse("mesh.yaml", []byte(everything))
+	docs, err := resource.Parse("mesh.yaml", []byte(allKindsYAML))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -108,9 +108,9 @@ func TestEveryKindParsesAndCompiles(t *testing.T) {
 	}
 }
 
-func TestCanonicalJSONComesBackTheSame(t *testing.T) {
+func TestCanonicalJSONRoundTrips(t *testing.T) {
 	t.Parallel()
-	docs, err := resource.Parse("mesh.yaml", []byte(everything))
+	docs, err := resource.Parse("mesh.yaml", []byte(allKindsYAML))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -127,7 +127,7 @@ func TestCanonicalJSONComesBackTheSame(t *testing.T) {
 	}
 }
 
-func TestFromJSONRefuses(t *testing.T) {
+func TestFromJSONRejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	zone := resource.Ref{Kind: "Zone", Name: "z"}
 	for name, tc := range map[string]struct {
@@ -153,7 +153,7 @@ func TestFromJSONRefuses(t *testing.T) {
 	}
 }
 
-func TestParseRefuses(t *testing.T) {
+func TestParseRejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	var indented strings.Builder
 	for i := range 100 {
@@ -222,7 +222,7 @@ func tcpRoute(upstreams ...string) string {
 		strings.Join(upstreams, "'}, {url: '") + "'}]\n"
 }
 
-func TestAllProblemsAtOnce(t *testing.T) {
+func TestParseReportsAllProblemsAtOnce(t *testing.T) {
 	t.Parallel()
 	_, err := resource.Parse("m.yaml",
 		[]byte(
@@ -251,7 +251,7 @@ func TestCanonicalKind(t *testing.T) {
 }
 
 func FuzzParse(f *testing.F) {
-	f.Add([]byte(everything))
+	f.Add([]byte(allKindsYAML))
 	f.Add([]byte("kind: Zone\nname: z\nparents: [&a x, *a]\n"))
 	f.Add([]byte("a: {b: [!!str c, \"d\"]}\n---\n? - x\n: |\n  y\n"))
 
@@ -274,7 +274,7 @@ func FuzzParse(f *testing.F) {
 }
 
 func FuzzFromJSON(f *testing.F) {
-	docs, err := resource.Parse("mesh.yaml", []byte(everything))
+	docs, err := resource.Parse("mesh.yaml", []byte(allKindsYAML))
 	if err != nil {
 		f.Fatal(err)
 	}

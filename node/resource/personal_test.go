@@ -15,7 +15,7 @@ const (
 	allowOwn = ", allow: [{authenticated: true, accounts: [(own)]}]"
 )
 
-func TestWhoseAccountANameIs(t *testing.T) {
+func TestPersonalAccountIsDerivedFromEmailOrClaim(t *testing.T) {
 	t.Parallel()
 	at := func(email string) identity.Identity { return identity.Identity{Subject: "okta/1", Email: email} }
 	with := func(claim, value string) identity.Identity {
@@ -70,7 +70,7 @@ func TestWhoseAccountANameIs(t *testing.T) {
 	}
 }
 
-func TestOnlyARuleThatNamesItGrantsThePersonalAccount(t *testing.T) {
+func TestPersonalAccountRequiresExplicitOwnRule(t *testing.T) {
 	t.Parallel()
 	cedar := func(effect, conditions string) string {
 		return `--- {kind: Policy, name: p, cedar: '@id("p") ` + effect + " (principal, action, resource) " + conditions + ";'}"
@@ -122,7 +122,7 @@ func TestOnlyARuleThatNamesItGrantsThePersonalAccount(t *testing.T) {
 	}
 }
 
-func TestPersonalAccountsAreChecked(t *testing.T) {
+func TestPersonalAccountsValidation(t *testing.T) {
 	t.Parallel()
 	own := func(fields string) string {
 		return fleetOf(template, "ssh: {personal_accounts: {"+fields+"}}"+allowOwn)
@@ -154,9 +154,9 @@ func TestPersonalAccountsAreChecked(t *testing.T) {
 	}
 }
 
-func TestRulesForAccountsAreHeldAgainstTheRoute(t *testing.T) {
+func TestAccountRulesAreCheckedAgainstRouteAccounts(t *testing.T) {
 	t.Parallel()
-	for rules, want := range map[string]slip{
+	for rules, want := range map[string]ruleMistake{
 		allowOwn + ", deny: [{accounts: [ana, bo*]}]":                {want: silent},
 		allowOwn + ", deny: [{accounts: [shraed]}]":                  {want: warned, says: `did you mean "shared"?`},
 		allowOwn + ", deny: [{accounts: [Ana]}]":                     {want: refused, says: "no such account"},

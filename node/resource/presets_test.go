@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestAPresetFillsInWhatTheResourceLeavesOut(t *testing.T) {
+func TestProviderPresetFillsInDefaults(t *testing.T) {
 	t.Parallel()
 	const entra = "https://login.microsoftonline.com/9122040d-6c67-4c5b-b112-36a304b66dad/v2.0"
 	for name, test := range map[string]struct {
@@ -48,7 +48,7 @@ func TestAPresetFillsInWhatTheResourceLeavesOut(t *testing.T) {
 	}
 }
 
-func TestAPresetSaysWhatIsMissing(t *testing.T) {
+func TestProviderPresetErrorsExplainWhatIsMissing(t *testing.T) {
 	t.Parallel()
 	for yaml, want := range map[string]string{
 		"preset: keycloack\noidc: {client_id: c, issuer: 'https://k.example'}": `did you mean "keycloak"?`,

@@ -14,7 +14,7 @@ func parseRate(upstream, rate string) ([]resource.Document, error) {
 		"upstreams: [{url: '"+upstream+"'}]\nrate: "+rate+"\n"))
 }
 
-func TestRateIsStoredAsItIsWritten(t *testing.T) {
+func TestRateKeepsItsSpellingWhenStored(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]struct {
 		upstream string

@@ -87,7 +87,7 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 }
 
 // Go reads the first certificate of such a PEM bundle, and skips the second without an error.
-func TestNoCertificateOfCAIsLeftOut(t *testing.T) {
+func TestUnreadableCertificateInCABundleIsReported(t *testing.T) {
 	t.Parallel()
 	public, private, _ := ed25519.GenerateKey(nil)
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{}, &x509.Certificate{}, public, private)

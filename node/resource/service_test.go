@@ -12,7 +12,7 @@ import (
 const publicKey = `{"keys":[{"kty":"EC","crv":"P-256","x":"MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4",
 "y":"4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM","kid":"1"}]}`
 
-func TestATokenMustSayWhoseItIs(t *testing.T) {
+func TestServiceTokenRuleValidation(t *testing.T) {
 	t.Parallel()
 	const gitHub, gitLab = "issuer: https://token.actions.githubusercontent.com", "issuer: https://gitlab.com/"
 	for token, want := range map[string]string{
@@ -64,7 +64,7 @@ func TestATokenMustSayWhoseItIs(t *testing.T) {
 	}
 }
 
-func TestTwoServicesCannotHaveTheSameTokens(t *testing.T) {
+func TestTwoServicesCannotShareTokenRule(t *testing.T) {
 	t.Parallel()
 	one := "kind: Service\nname: a\ntokens:\n- {issuer: 'https://id.example.com', claims: {a: b}}\n"
 	two := "---\n" + strings.Replace(one, "name: a", "name: b", 1)

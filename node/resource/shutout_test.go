@@ -9,13 +9,13 @@ import (
 )
 
 const (
-	shutHead = "{kind: Settings, name: mesh, issuer: 'https://a.example.com', sign_in_host: a.example.com}\n---\n" +
+	routeHeadYAML = "{kind: Settings, name: mesh, issuer: 'https://a.example.com', sign_in_host: a.example.com}\n---\n" +
 		"{kind: IdentityProvider, name: okta, oidc: {issuer: 'https://example.okta.com', client_id: c}}\n---\n" +
 		"kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
-	shutService = "\n---\n{kind: Service, name: ci, groups: [builds]}"
+	ciServiceYAML = "\n---\n{kind: Service, name: ci, groups: [builds]}"
 )
 
-func TestARouteWithoutProviders(t *testing.T) {
+func TestRouteWithoutIdentityProvidersCausesWarnings(t *testing.T) {
 	t.Parallel()
 	// Each case lists the expected warnings: "apply" from Review, "route" from MissingProviders and "rule"
 	// from RuleWarnings. Status shows the last two.
@@ -23,17 +23,17 @@ func TestARouteWithoutProviders(t *testing.T) {
 		"allow: [{authenticated: true}]":                               "apply route",
 		"allow: [{emails: [a@example.com]}, {groups: [okta/a]}]":       "apply route",
 		"allow: [{anyone: true, paths: [/x/]}, {authenticated: true}]": "apply route",
-		"allow: [{services: [ci]}, {users: [okta/1]}]" + shutService:   "apply route",
-		"allow: [{authenticated: true}]" + shutService:                 "apply rule",
+		"allow: [{services: [ci]}, {users: [okta/1]}]" + ciServiceYAML: "apply route",
+		"allow: [{authenticated: true}]" + ciServiceYAML:               "apply rule",
 		"allow: [{anyone: true}, {groups: [okta/a]}]":                  "apply",
 		"allow: [{anyone: true}]":                                      "",
 		"allow: [{anyone: true, ips: [10.0.0.0/8]}]":                   "",
-		"allow: [{services: [ci]}]" + shutService:                      "",
-		"allow: [{groups: [service/builds]}]" + shutService:            "",
+		"allow: [{services: [ci]}]" + ciServiceYAML:                    "",
+		"allow: [{groups: [service/builds]}]" + ciServiceYAML:          "",
 		"allow: [{authenticated: true}]\nidentity_providers: [okta]":   "",
 		"": "",
 	} {
-		c, err := compile(t, shutHead+text)
+		c, err := compile(t, routeHeadYAML+text)
 		if err != nil {
 			t.Fatal(text, err)
 		}
@@ -47,24 +47,24 @@ func TestARouteWithoutProviders(t *testing.T) {
 	}
 }
 
-func TestMisspeltOnlyIfNoRuleAdmitsAnotherUser(t *testing.T) {
+func TestMisspeltGroupIsReportedOnlyIfNoRuleAdmitsUsers(t *testing.T) {
 	t.Parallel()
-	const slip = "identity_providers: [okta]\nallow: [{groups: [okta/engineers]}"
+	const misspeltRule = "identity_providers: [okta]\nallow: [{groups: [okta/engineers]}"
 	const permit = "\n---\n{kind: Policy, name: p, cedar: '@id(\"p\") permit (principal is User, action, resource);'}"
 
 	for text, want := range map[string]int{
-		slip + "]":                                 1,
-		slip + ", {groups: [okta/finanse]}]":       1,
-		slip + ", {anyone: true, paths: [/x/]}]":   1,
-		slip + ", {services: [ci]}]" + shutService: 1,
-		slip + ", {groups: [okta/finance]}]":       0,
-		slip + ", {groups: [okta/newcomers]}]":     0,
-		slip + ", {emails: [a@example.com]}]":      0,
-		slip + ", {authenticated: true}]":          0,
-		slip + ", {anyone: true}]":                 0,
-		slip + "]" + permit:                        0,
+		misspeltRule + "]":                                   1,
+		misspeltRule + ", {groups: [okta/finanse]}]":         1,
+		misspeltRule + ", {anyone: true, paths: [/x/]}]":     1,
+		misspeltRule + ", {services: [ci]}]" + ciServiceYAML: 1,
+		misspeltRule + ", {groups: [okta/finance]}]":         0,
+		misspeltRule + ", {groups: [okta/newcomers]}]":       0,
+		misspeltRule + ", {emails: [a@example.com]}]":        0,
+		misspeltRule + ", {authenticated: true}]":            0,
+		misspeltRule + ", {anyone: true}]":                   0,
+		misspeltRule + "]" + permit:                          0,
 	} {
-		c, err := compile(t, shutHead+text)
+		c, err := compile(t, routeHeadYAML+text)
 		if err != nil {
 			t.Fatal(text, err)
 		}
@@ -78,7 +78,7 @@ func TestMisspeltOnlyIfNoRuleAdmitsAnotherUser(t *testing.T) {
 // groups.
 func BenchmarkMisspelt(b *testing.B) {
 	docs, err := resource.Parse("mesh.yaml",
-		[]byte(shutHead+"identity_providers: [okta]\nallow: [{groups: [okta/engineers]}]"))
+		[]byte(routeHeadYAML+"identity_providers: [okta]\nallow: [{groups: [okta/engineers]}]"))
 	if err != nil {
 		b.Fatal(err)
 	}

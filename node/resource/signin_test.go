@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestTheDomainOfTwoHostsIsOneThatBrowsersTake(t *testing.T) {
+func TestReturnHostFindsSharedCookieDomain(t *testing.T) {
 	t.Parallel()
 	for hosts, want := range map[[2]string]string{
 		{"auth.example.com", "billing.example.com"}:       "example.com",

@@ -12,14 +12,14 @@ import (
 )
 
 // wantWarningText checks that got contains want. If want is empty, got must be empty too.
-func wantOnly(t *testing.T, what, got, want string) {
+func wantWarningText(t *testing.T, what, got, want string) {
 	t.Helper()
 	if !strings.Contains(got, want) || want == "" && got != "" {
 		t.Errorf("%s: the warnings are %q, want %q", what, got, want)
 	}
 }
 
-func statusOf(c *resource.Configuration) (text string) {
+func statusWarnings(c *resource.Configuration) (text string) {
 	for _, w := range c.RuleWarnings() {
 		text += w.String() + "\n"
 	}
@@ -64,13 +64,13 @@ func TestEveryZeroDurationGetsAWarning(t *testing.T) {
 				}
 
 				text := fmt.Sprintf("kind: %s\nname: a\n"+field, kind, value)
-				wantOnly(t, text, strings.Join(resource.FileWarnings("mesh.yaml", []byte(text)), "\n"), want)
+				wantWarningText(t, text, strings.Join(resource.FileWarnings("mesh.yaml", []byte(text)), "\n"), want)
 			}
 		}
 	}
 }
 
-func TestACRThatEntraCannotBeAskedFor(t *testing.T) {
+func TestACRUnsupportedByEntraCausesWarning(t *testing.T) {
 	t.Parallel()
 	const providers = `--- {kind: IdentityProvider, name: entra,
   oidc: {issuer: "https://login.microsoftonline.com/0a1b2c3d-0000-4000-8000-000000000000/v2.0", client_id: c}}
@@ -91,17 +91,17 @@ func TestACRThatEntraCannotBeAskedFor(t *testing.T) {
 	} {
 		route := "--- {kind: Route, name: web, hosts: [web.example.com], " + website + "identity_providers: [" +
 			tc.providers + "], allow: [{" + tc.rule + "}]}\n" + tc.more
-		c, got, said := applyAfter(nil, slipMesh+providers+route)
+		c, got, said := applyAfter(nil, baseMeshYAML+providers+route)
 		if got == refused {
 			t.Fatalf("apply refused %s: %s", route, said)
 		}
 
-		wantOnly(t, "apply of "+route, said, tc.want)
-		wantOnly(t, "status of "+route, statusOf(c), tc.want)
+		wantWarningText(t, "apply of "+route, said, tc.want)
+		wantWarningText(t, "status of "+route, statusWarnings(c), tc.want)
 	}
 }
 
-func TestDeniedServersOfATemplateGetOneWarning(t *testing.T) {
+func TestUncheckableDeniedServersAreWarnedAboutOnce(t *testing.T) {
 	t.Parallel()
 	var c *resource.Configuration
 	for _, step := range []struct{ rules, want string }{
@@ -114,12 +114,12 @@ func TestDeniedServersOfATemplateGetOneWarning(t *testing.T) {
 		c, _, said = applyAfter(c, fleetOf(template,
 			twoAccounts+", allow: [{groups: [okta/sre]}, {groups: [okta/eng], servers: [web-*]}], "+step.rules))
 
-		wantOnly(t, step.rules, said, step.want)
-		wantOnly(t, "status of "+step.rules, statusOf(c), "")
+		wantWarningText(t, step.rules, said, step.want)
+		wantWarningText(t, "status of "+step.rules, statusWarnings(c), "")
 	}
 }
 
-func TestPersonalAccountsThatNobodyHas(t *testing.T) {
+func TestPersonalAccountsThatMatchNoUserCauseWarning(t *testing.T) {
 	t.Parallel()
 	at := func(email string) identity.Identity { return identity.Identity{Subject: "okta/" + email, Email: email} }
 	with := func(unix string) identity.Identity {
@@ -153,8 +153,8 @@ func TestPersonalAccountsThatNobodyHas(t *testing.T) {
 		c, _ := compileText(t, text)
 
 		warnings := must.Get(c.Review(docs, func(resource.Ref) bool { return true }, tc.known))
-		wantOnly(t, tc.source, strings.Join(warnings, "\n"), tc.want)
-		if status := statusOf(c); (status != "") != tc.lasting {
+		wantWarningText(t, tc.source, strings.Join(warnings, "\n"), tc.want)
+		if status := statusWarnings(c); (status != "") != tc.lasting {
 			t.Errorf("%s: status warnings = %q, want a warning: %v", tc.source, status, tc.lasting)
 		}
 	}
@@ -164,6 +164,6 @@ func TestZeroApprovalsGetsAWarning(t *testing.T) {
 	t.Parallel()
 	for field, want := range map[string]string{"approvals: 0": "needs one approval", "approvals: 1": "", "": ""} {
 		file := []byte("{kind: TemporaryGroup, name: root, requesters: [a/b], approvers: [a/c], max: 1h, " + field + "}")
-		wantOnly(t, field, strings.Join(resource.FileWarnings("mesh.yaml", file), "\n"), want)
+		wantWarningText(t, field, strings.Join(resource.FileWarnings("mesh.yaml", file), "\n"), want)
 	}
 }

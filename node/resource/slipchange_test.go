@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestOnlyAValueThatAChangeAddsIsRefused(t *testing.T) {
+func TestOnlyNewlyAddedRuleMistakesAreRefused(t *testing.T) {
 	t.Parallel()
 	const forbidRoot = `context has account && context.account == "root"`
 	renamed := func(text string) string { return strings.Replace(text, "[deploy, root]", "[deploy, admin]", 1) }
@@ -86,7 +86,7 @@ func TestEachValueOfLongListsIsChecked(t *testing.T) {
 	}
 }
 
-func TestARuleThatIsTooHardIsNamedAndNotRefused(t *testing.T) {
+func TestTooComplexRuleCausesWarningNotRefusal(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -102,7 +102,7 @@ func TestARuleThatIsTooHardIsNamedAndNotRefused(t *testing.T) {
 
 func routesWithDenies(n int) string {
 	var text strings.Builder
-	text.WriteString(slipMesh)
+	text.WriteString(baseMeshYAML)
 	for i := range n {
 		fmt.Fprintf(&text, "--- {kind: Route, name: r%d, hosts: [h.example.com], path: /%04[1]d, %s"+
 			"deny: [{groups: [okta/contractors], paths: [/%04[1]d/admin/]}]}\n", i, website+signedIn)
@@ -112,7 +112,7 @@ func routesWithDenies(n int) string {
 
 // This test measures allocations instead of time. It must not run in parallel, because the count covers the
 // whole process.
-func TestAChangeDoesNotSearchTheOtherRoutesAgain(t *testing.T) {
+func TestReviewReusesResultsOfUnchangedRoutes(t *testing.T) {
 	before, _ := compileText(t, routesWithDenies(200))
 	before.RuleWarnings()
 	_, docs := compileText(t, routesWithDenies(201))

@@ -15,7 +15,7 @@ import (
 )
 
 // baseMeshYAML defines every resource that the rules in these tests refer to, except for the routes.
-const slipMesh = `
+const baseMeshYAML = `
 {kind: Settings, name: mesh, issuer: "https://a.example.com", sign_in_host: a.example.com, regions: [eu, us],
   device_url: "https://device.example.com"}
 --- {kind: IdentityProvider, name: okta, oidc: {issuer: "https://okta.example.com", client_id: c}}
@@ -34,7 +34,7 @@ const (
 )
 
 // ruleTestRoutes maps the name of each route in these tests to its YAML fields.
-var slipRoutes = map[string]string{
+var ruleTestRoutes = map[string]string{
 	"web":    website + signedIn + `hosts: [web.example.com], sensitivity: 2, tags: {env: prod}, zone: inner`,
 	"admin":  website + signedIn + `hosts: [web.example.com], path: /console`,
 	"prom":   website + signedIn + `hosts: [prom.example.com], path: /prom, upstream_path: /`,
@@ -59,8 +59,8 @@ var slipRoutes = map[string]string{
 // any other rule becomes the condition of a Cedar forbid. The argument where names the rule's route. For a
 // forbid, it may also name a zone, or be empty to cover all routes.
 func withRule(where, rule string) string {
-	text := slipMesh + twoAuthorities()
-	for name, fields := range slipRoutes {
+	text := baseMeshYAML + twoAuthorities()
+	for name, fields := range ruleTestRoutes {
 		if name == where && strings.HasPrefix(rule, "{") {
 			fields += ", deny: [" + rule + "]"
 		}
@@ -72,7 +72,7 @@ func withRule(where, rule string) string {
 	}
 
 	scope, head := "resource", "principal, action"
-	if slipRoutes[where] != "" {
+	if ruleTestRoutes[where] != "" {
 		scope = fmt.Sprintf("resource == Route::%q", where)
 	} else if where != "" {
 		scope = fmt.Sprintf("resource in Zone::%q", where)
@@ -123,14 +123,14 @@ func applyAfter(before *resource.Configuration, text string) (*resource.Configur
 	return config, silent, ""
 }
 
-type slip struct {
+type ruleMistake struct {
 	where, rule string
 	want        outcome
 	says        string
 }
 
 // mistakesByField lists mistaken rules for each field of an allow or deny rule.
-var slipsOfFields = map[string][]slip{
+var mistakesByField = map[string][]ruleMistake{
 	"groups": {
 		{"web", `{groups: [okta/eng, corp/temps]}`, warned, `group "corp/temps" matches no request: corp is not ` +
 			`among the route's identity_providers: did you mean "okta/temps"?`},
@@ -215,7 +215,7 @@ var slipsOfFields = map[string][]slip{
 
 // mistakesByAttribute lists mistaken conditions for each attribute of the Cedar schema, and for its
 // variables and tags.
-var slipsOfAttributes = map[string][]slip{
+var mistakesByAttribute = map[string][]ruleMistake{
 	"principal": {
 		{"", `principal has mail`, refused, `principal has no such attribute: did you mean "email"?`},
 		{"", `principal == Group::"okta/eng"`, refused, ""},
@@ -342,11 +342,11 @@ var slipsOfAttributes = map[string][]slip{
 	},
 }
 
-func TestSlipsAreRefusedOrNamed(t *testing.T) {
+func TestRuleMistakesCauseRefusalOrWarning(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
-	for _, table := range []map[string][]slip{slipsOfFields, slipsOfAttributes} {
+	for _, table := range []map[string][]ruleMistake{mistakesByField, mistakesByAttribute} {
 		for name, slips := range table {
 			for _, s := range slips {
 				_, got, said := applyAfter(nil, withRule(s.where, s.rule))
@@ -359,10 +359,10 @@ func TestSlipsAreRefusedOrNamed(t *testing.T) {
 	}
 }
 
-func TestEveryFieldAndAttributeHasASlip(t *testing.T) {
+func TestEveryFieldAndAttributeHasMistakeCase(t *testing.T) {
 	t.Parallel()
-	check := func(name, word string, slips []slip) {
-		if !slices.ContainsFunc(slips, func(s slip) bool { return s.want != silent && strings.Contains(s.rule, word) }) {
+	check := func(name, word string, slips []ruleMistake) {
+		if !slices.ContainsFunc(slips, func(s ruleMistake) bool { return s.want != silent && strings.Contains(s.rule, word) }) {
 			t.Errorf("%s has no test case: add a mistaken deny or forbid rule to slips_test.go, and make apply report it",
 				name)
 		}
@@ -370,12 +370,12 @@ func TestEveryFieldAndAttributeHasASlip(t *testing.T) {
 
 	for field := range reflect.TypeFor[policy.Item]().Fields() {
 		if key, _, _ := strings.Cut(field.Tag.Get("yaml"), ","); key != "" {
-			check(key, key+":", slipsOfFields[key])
+			check(key, key+":", mistakesByField[key])
 		}
 	}
 
 	for _, name := range cedartest.Attributes(t) {
-		check(name, strings.Replace(name, " tags", ".hasTag", 1), slipsOfAttributes[name])
+		check(name, strings.Replace(name, " tags", ".hasTag", 1), mistakesByAttribute[name])
 		if dot := strings.LastIndex(name, "."); dot > 0 { // the review's request search must know the attribute too
 			rule := name[:dot] + " has " + name[dot+1:]
 			if _, got, said := applyAfter(nil, withRule("", rule)); got != silent {
@@ -385,7 +385,7 @@ func TestEveryFieldAndAttributeHasASlip(t *testing.T) {
 	}
 }
 
-func TestSensibleDeniesAreAppliedWithoutAWord(t *testing.T) {
+func TestValidDenyRulesCauseNoWarning(t *testing.T) {
 	t.Parallel()
 	for where, rules := range map[string][]string{
 		"web": {

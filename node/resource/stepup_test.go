@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestStepUps(t *testing.T) {
+func TestStepUpsListOptionsThatGrantAccess(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2027, 1, 4, 12, 0, 0, 0, time.UTC)
 	type edit = func(*identity.Identity)
@@ -73,7 +73,7 @@ func TestStepUps(t *testing.T) {
 			if tc.deny != "" {
 				fields += ", deny: [" + tc.deny + "]"
 			}
-			text := slipMesh + twoAuthorities() + deviceRoute(fields) +
+			text := baseMeshYAML + twoAuthorities() + deviceRoute(fields) +
 				"--- {kind: IdentityProvider, name: hub, preset: github, oidc: {client_id: c, client_secret: {secret: s}}}\n"
 			if tc.forbid != "" {
 				text += `--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource) ` + tc.forbid + ";'}"

@@ -20,7 +20,7 @@ const temporaryYAML = `
 `
 
 // compileAndReview parses, compiles and reviews a file, as apply does.
-func applied(yaml string) (c *resource.Configuration, warnings []string, err error) {
+func compileAndReview(yaml string) (c *resource.Configuration, warnings []string, err error) {
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
 	if err != nil {
 		return nil, nil, err
@@ -32,7 +32,7 @@ func applied(yaml string) (c *resource.Configuration, warnings []string, err err
 	return c, warnings, err
 }
 
-func TestWhatATemporaryGroupOpens(t *testing.T) {
+func TestOpensDescribesRightsOfTemporaryGroup(t *testing.T) {
 	t.Parallel()
 	const (
 		root = "groups: [temporary/root]"
@@ -61,7 +61,7 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 			yaml += "\n---\n{kind: Policy, name: p, cedar: '" + c.cedar + "'}"
 		}
 
-		config, _, err := applied(yaml)
+		config, _, err := compileAndReview(yaml)
 		if config == nil {
 			t.Fatalf("compile the route %s: %v", c.route, err)
 		}
@@ -76,7 +76,7 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 	}
 }
 
-func TestWhatApplyRefusesOfTemporaryGroups(t *testing.T) {
+func TestTemporaryGroupValidation(t *testing.T) {
 	t.Parallel()
 	const approvers, permanent = "approvers: [okta/leads]", "could extend their own access"
 	for _, tc := range [][3]string{
@@ -107,22 +107,22 @@ func TestWhatApplyRefusesOfTemporaryGroups(t *testing.T) {
 		{"---", "---\n{kind: IdentityProvider, name: temporary, oidc: {issuer: \"https://t.example.com\", client_id: x}}\n---",
 			"could put users into this group"},
 	} {
-		_, warnings, err := applied(strings.Replace(temporaryYAML, tc[0], tc[1], 1))
+		_, warnings, err := compileAndReview(strings.Replace(temporaryYAML, tc[0], tc[1], 1))
 		if tc[2] == "" && (err != nil || len(warnings) > 0) || tc[2] != "" && (err == nil || !strings.Contains(err.Error(), tc[2])) {
 			t.Errorf("%s: got error %v and warnings %q, want the error %q (empty means neither)", tc[1], err, warnings, tc[2])
 		}
 	}
 }
 
-func TestApplyWarnsOfApproversWithoutASecondFactor(t *testing.T) {
+func TestApplyWarnsAboutApproversWithoutMFA(t *testing.T) {
 	t.Parallel()
 	yaml := strings.Replace(temporaryYAML, "[okta/leads]", "[okta/leads, github/acme]", 1) +
 		"---\n{kind: IdentityProvider, name: github, preset: github, oidc: {client_id: c, client_secret: {secret: s}}}"
-	if _, warnings, err := applied(yaml); err != nil || len(warnings) > 0 {
+	if _, warnings, err := compileAndReview(yaml); err != nil || len(warnings) > 0 {
 		t.Errorf("without approver_mfa: got error %v and warnings %q, want neither", err, warnings)
 	}
 
-	_, warnings, err := applied(strings.Replace(yaml, "max: 4h", "max: 4h, approver_mfa: 10m", 1))
+	_, warnings, err := compileAndReview(strings.Replace(yaml, "max: 4h", "max: 4h, approver_mfa: 10m", 1))
 	if err != nil || len(warnings) != 1 || !strings.Contains(warnings[0], "nobody in github/acme can approve") {
 		t.Errorf("with approver_mfa: got error %v and warnings %q, want one warning that github/acme cannot approve",
 			err, warnings)
@@ -133,14 +133,14 @@ func TestApplyWarnsOfApproversWithoutASecondFactor(t *testing.T) {
 func TestAProviderNamedTemporaryStillWorks(t *testing.T) {
 	t.Parallel()
 	documents := strings.Split(strings.ReplaceAll(temporaryYAML, "okta", "temporary"), "---")
-	if _, warnings, err := applied(documents[0] + "---" + documents[1] + "---" + documents[3]); err != nil || len(warnings) > 0 {
+	if _, warnings, err := compileAndReview(documents[0] + "---" + documents[1] + "---" + documents[3]); err != nil || len(warnings) > 0 {
 		t.Errorf("got error %v and warnings %q, want neither", err, warnings)
 	}
 }
 
-func TestNobodyCanClaimATemporaryGroup(t *testing.T) {
+func TestProvidersAndServicesCannotClaimTemporaryGroup(t *testing.T) {
 	t.Parallel()
-	c, _, err := applied(temporaryYAML + "---\n{kind: Service, name: ci, groups: [root]}")
+	c, _, err := compileAndReview(temporaryYAML + "---\n{kind: Service, name: ci, groups: [root]}")
 	if err != nil {
 		t.Fatal(err)
 	}

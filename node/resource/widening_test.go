@@ -36,7 +36,7 @@ func wantWarning(t *testing.T, warnings []string, want string) {
 	}
 }
 
-func TestAChangeSaysWhereItWidensAccess(t *testing.T) {
+func TestWideningsReportChangesThatWidenAccess(t *testing.T) {
 	t.Parallel()
 	const (
 		all     = "(principal, action, resource)"
@@ -100,7 +100,7 @@ func TestAChangeSaysWhereItWidensAccess(t *testing.T) {
 	}
 }
 
-func TestAPolicyThatTheFilesLackIsNamedIfItOpensTheirRoute(t *testing.T) {
+func TestMissingPoliciesReportsPolicyThatOpensAppliedRoute(t *testing.T) {
 	t.Parallel()
 	const other = "---\nkind: Route\nname: other\nhosts: [other.example.com]\nanswer: {status: 200}\n"
 	for cedar, named := range map[string]bool{
@@ -120,7 +120,7 @@ func TestAPolicyThatTheFilesLackIsNamedIfItOpensTheirRoute(t *testing.T) {
 	}
 }
 
-func TestALoginWithoutASignInIsWarnedOf(t *testing.T) {
+func TestAnonymousGatewayLoginCausesWarning(t *testing.T) {
 	t.Parallel()
 	for scheme, fields := range map[string]string{
 		"ssh": "host_key: 'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHW7pQ0m2Yc1r8kK3dVf6sLx9TgB4nZe5uJaXo0iNhRw'}]\n" +

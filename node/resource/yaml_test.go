@@ -19,7 +19,7 @@ import (
 
 func oneOf[T any](r *rand.Rand, of ...T) T { return of[r.IntN(len(of))] }
 
-func TestLayoutDoesNotChangeWhatIsRead(t *testing.T) {
+func TestYAMLLayoutDoesNotAffectParsedDocuments(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -77,7 +77,7 @@ func TestLayoutDoesNotChangeWhatIsRead(t *testing.T) {
 	}
 }
 
-func TestMessagesNameTheCause(t *testing.T) {
+func TestYAMLSyntaxErrorsGivePositionAndCause(t *testing.T) {
 	t.Parallel()
 	const zone = "kind: Zone\nname: a\n---\n---\nkind: Zone\n"
 	for text, want := range map[string]string{
@@ -107,7 +107,7 @@ func TestMessagesNameTheCause(t *testing.T) {
 	}
 }
 
-func TestABOMInAPastedTextIsNamed(t *testing.T) {
+func TestByteOrderMarkInValueIsReported(t *testing.T) {
 	t.Parallel()
 	_, err := resource.Parse("f", []byte("kind: Service\nname: ci\ntokens:\n- issuer: https://a\n"+
 		"  claims: {sub: a}\n  keys: |\n    \uFEFF{\"keys\": []}\n"))
@@ -116,7 +116,7 @@ func TestABOMInAPastedTextIsNamed(t *testing.T) {
 	}
 }
 
-func TestBasesOfAFileFromWindows(t *testing.T) {
+func TestBasesAcceptsBOMAndCRLF(t *testing.T) {
 	t.Parallel()
 	data := []byte("\uFEFF" + resource.BasePrefix + strings.Repeat("ab", 32) + "\r\nkind: Zone\r\nname: z\r\n")
 	docs, err := resource.Parse("m.yaml", data)
@@ -237,7 +237,7 @@ func randomValue(r *rand.Rand, v reflect.Value) {
 }
 
 // The values are not validated, so that every field can be tested with arbitrary content.
-func TestEveryFieldSurvivesYAML(t *testing.T) {
+func TestEveryFieldRoundTripsThroughYAML(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -266,7 +266,7 @@ func TestEveryFieldSurvivesYAML(t *testing.T) {
 	}
 }
 
-func TestApplyReadsWhatGetWrites(t *testing.T) {
+func TestGetOutputRoundTripsThroughApply(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -313,7 +313,7 @@ func TestApplyReadsWhatGetWrites(t *testing.T) {
 	}
 }
 
-func TestSurrogatePairsOfJSON(t *testing.T) {
+func TestSurrogatePairsAreDecodedOnlyInDoubleQuotes(t *testing.T) {
 	t.Parallel()
 	const pair = `\ud83d\udd11`
 	docs, err := strictyaml.Parse("f", []byte(`{a: "`+pair+`", b: '`+pair+`'}`), 100)

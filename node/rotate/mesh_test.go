@@ -41,32 +41,32 @@ type testMesh struct {
 	dir     string
 	sealer  *seal.Sealer
 	node    keyring.Node
-	log     logged
+	log     logBuffer
 	metrics *prometheus.Registry
 
-	mu      sync.Mutex
-	keys    *keyring.Snapshot // guarded by mu; replaced, never changed
-	changed chan struct{}     // guarded by mu
-	fail    map[string]error  // the error to inject, by step; guarded by mu
-	behind  bool              // if set, commits do not reach the rotator's view; guarded by mu
-	next    *keyring.Snapshot // the leader's state; guarded by mu
+	mu        sync.Mutex
+	keys      *keyring.Snapshot // guarded by mu; replaced, never changed
+	changed   chan struct{}     // guarded by mu
+	fail      map[string]error  // the error to inject, by step; guarded by mu
+	viewLags  bool              // if set, commits do not reach the rotator's view; guarded by mu
+	committed *keyring.Snapshot // the leader's state; guarded by mu
 
-	kept []string // the secrets in the secret store, newest last; guarded by mu
+	storedSecrets []string // the secrets in the secret store, newest last; guarded by mu
 }
 
 // logBuffer collects log output, and is safe for concurrent use.
-type logged struct {
+type logBuffer struct {
 	mu   sync.Mutex
 	text bytes.Buffer // guarded by mu
 }
 
-func (l *logged) Write(p []byte) (int, error) {
+func (l *logBuffer) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.Write(p)
 }
 
-func (l *logged) String() string {
+func (l *logBuffer) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.String()
@@ -99,27 +99,27 @@ func newTestMesh(t *testing.T) *testMesh {
 		Keys:        map[string]*keyring.Key{k.ID: &k},
 		Authorities: map[string]*keyring.Authority{authority.Serial: &authority},
 	}}
-	mesh.next = mesh.keys
+	mesh.committed = mesh.keys
 	return mesh
 }
 
 // put commits keys on the leader, and updates the rotator's view unless it lags. The caller must hold mu.
 func (mesh *testMesh) put(keys ...*keyring.Key) {
-	next := *mesh.next
+	next := *mesh.committed
 	next.Keys = maps.Clone(next.Keys)
 	for _, k := range keys {
 		if k != nil {
 			next.Keys[k.ID] = k
 		}
 	}
-	mesh.next = &next
-	if !mesh.behind {
-		mesh.show()
+	mesh.committed = &next
+	if !mesh.viewLags {
+		mesh.publishView()
 	}
 }
 
-func (mesh *testMesh) show() {
-	mesh.keys = mesh.next
+func (mesh *testMesh) publishView() {
+	mesh.keys = mesh.committed
 	close(mesh.changed)
 	mesh.changed = make(chan struct{})
 }
@@ -129,7 +129,7 @@ func (mesh *testMesh) change(f func(k keyring.Key) (keyring.Key, error)) {
 	mesh.t.Helper()
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
-	k, err := mesh.next.FindKey("edge")
+	k, err := mesh.committed.FindKey("edge")
 	must.Do(mesh.t, err)
 	after, err := f(*k)
 	must.Do(mesh.t, err)
@@ -145,7 +145,7 @@ func (mesh *testMesh) setFail(step string, err error) {
 func (mesh *testMesh) current() keyring.Key {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
-	k, err := mesh.next.FindKey("edge")
+	k, err := mesh.committed.FindKey("edge")
 	must.Do(mesh.t, err)
 	return *k
 }
@@ -153,7 +153,7 @@ func (mesh *testMesh) current() keyring.Key {
 func (mesh *testMesh) proposals() (open, revoked int) {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
-	for _, k := range mesh.next.Keys {
+	for _, k := range mesh.committed.Keys {
 		switch {
 		case k.Proposed():
 			open++
@@ -172,8 +172,8 @@ func (mesh *testMesh) ProposeSuccessor(_ context.Context, key string, public ed2
 		return err
 	}
 
-	next, replaced, err := keyring.ProposeSuccessor(*mesh.next.Keys[key],
-		keyring.ProposalRequest{SuccessorPublicKey: public, By: mesh.node, Open: mesh.next.OpenProposal(key),
+	next, replaced, err := keyring.ProposeSuccessor(*mesh.committed.Keys[key],
+		keyring.ProposalRequest{SuccessorPublicKey: public, By: mesh.node, Open: mesh.committed.OpenProposal(key),
 			Now: time.Now()})
 	if err != nil {
 		return err
@@ -191,7 +191,7 @@ func (mesh *testMesh) CompleteRotation(_ context.Context, key, successor string)
 		return err
 	}
 
-	before, after, err := keyring.CompleteRotation(*mesh.next.Keys[key], *mesh.next.Keys[successor],
+	before, after, err := keyring.CompleteRotation(*mesh.committed.Keys[key], *mesh.committed.Keys[successor],
 		keyring.CompletionRequest{By: mesh.node, Now: time.Now()})
 	if err != nil {
 		return err
@@ -208,14 +208,14 @@ func (mesh *testMesh) Put(_ context.Context, secret keyring.ProvisioningSecret) 
 	if err := mesh.fail["store"]; err != nil {
 		return err
 	}
-	mesh.kept = append(mesh.kept, secret.String())
+	mesh.storedSecrets = append(mesh.storedSecrets, secret.String())
 	return mesh.fail["store: lost answer"]
 }
 
 func (mesh *testMesh) stored() []string {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
-	return slices.Clone(mesh.kept)
+	return slices.Clone(mesh.storedSecrets)
 }
 
 // start runs a rotator until the returned function is called.
@@ -257,7 +257,7 @@ func (mesh *testMesh) onDisk() []string {
 	for _, e := range entries {
 		data, err := os.ReadFile(filepath.Join(mesh.dir, "rotate", e.Name()))
 		must.Do(mesh.t, err)
-		mesh.closed(e.Name(), data)
+		mesh.checkSealed(e.Name(), data)
 		names = append(names, e.Name())
 	}
 	return names
@@ -266,7 +266,7 @@ func (mesh *testMesh) onDisk() []string {
 // checkSealed checks that data holds a secret that only the node's sealer can open. Neither the encoded
 // secret nor its key material may appear in plaintext, and opening must fail with another sealer or another
 // context.
-func (mesh *testMesh) closed(name string, data []byte) {
+func (mesh *testMesh) checkSealed(name string, data []byte) {
 	mesh.t.Helper()
 	context := []byte("iapmesh/rotate/v1/" + mesh.node.ID + "/" + strings.TrimSuffix(name, ".sealed"))
 	opened, err := mesh.sealer.Open(data, context)
@@ -289,9 +289,9 @@ func (mesh *testMesh) closed(name string, data []byte) {
 	}
 
 	own := mesh.t.TempDir()
-	thief, err := seal.Create(mesh.t.Context(), own, []string{seal.KeyFileURL(filepath.Join(own, "seal.key"))})
+	otherSealer, err := seal.Create(mesh.t.Context(), own, []string{seal.KeyFileURL(filepath.Join(own, "seal.key"))})
 	must.Do(mesh.t, err)
-	if _, err := thief.Open(data, context); err == nil {
+	if _, err := otherSealer.Open(data, context); err == nil {
 		mesh.t.Errorf("%s can be opened with another sealer, want an error", name)
 	}
 	if _, err := mesh.sealer.Open(data, []byte("iapmesh/rotate/v1/"+mesh.node.ID+"/")); err == nil {
@@ -301,10 +301,10 @@ func (mesh *testMesh) closed(name string, data []byte) {
 
 // checkRotated checks that first was succeeded by the key that the secret store received last, and that no
 // proposal, file or logged secret is left over.
-func (mesh *testMesh) rotated(first keyring.Key) {
+func (mesh *testMesh) checkRotated(first keyring.Key) {
 	mesh.t.Helper()
 	mesh.mu.Lock()
-	before := *mesh.next.Keys[first.ID]
+	before := *mesh.committed.Keys[first.ID]
 	mesh.mu.Unlock()
 
 	after, kept := mesh.current(), mesh.stored()

@@ -21,7 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/rotate"
 )
 
-func TestAKeyIsRotatedWhenItsTimeComes(t *testing.T) {
+func TestKeyIsRotatedOnSchedule(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
@@ -33,18 +33,18 @@ func TestAKeyIsRotatedWhenItsTimeComes(t *testing.T) {
 		}
 
 		time.Sleep(2 * time.Minute)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 
 		second := mesh.current()
 		time.Sleep(period)
-		mesh.rotated(second)
+		mesh.checkRotated(second)
 		if len(mesh.stored()) != 2 {
 			t.Errorf("the secret store received %d secrets, want 2", len(mesh.stored()))
 		}
 	})
 }
 
-func TestAnOperatorAsksForARotation(t *testing.T) {
+func TestKeyIsRotatedOnRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
@@ -52,11 +52,11 @@ func TestAnOperatorAsksForARotation(t *testing.T) {
 		time.Sleep(time.Hour)
 		mesh.change(keyring.RequestKeyRotation)
 		time.Sleep(time.Second)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 	})
 }
 
-func TestAKeyThatExpiredWhileTheNodeWasOffIsRotated(t *testing.T) {
+func TestKeyThatExpiredDuringDowntimeIsRotated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
@@ -69,11 +69,11 @@ func TestAKeyThatExpiredWhileTheNodeWasOffIsRotated(t *testing.T) {
 
 		defer mesh.start()()
 		time.Sleep(time.Second)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 	})
 }
 
-func TestARotationWaitsUntilAJumpIsConfirmed(t *testing.T) {
+func TestRotationWaitsUntilClockJumpIsConfirmed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first, stopped := mesh.current(), time.Now()
@@ -88,13 +88,13 @@ func TestARotationWaitsUntilAJumpIsConfirmed(t *testing.T) {
 		}
 
 		time.Sleep(3 * time.Minute)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 	})
 }
 
 // While the secret store fails, the current key stays unchanged and the successor admits no node. Once the
 // store recovers, it receives the same secret.
-func TestASinkThatFails(t *testing.T) {
+func TestRotationRetriesWhileSecretStoreFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		metrics := mesh.metrics
@@ -147,13 +147,13 @@ iapmesh_key_rotation_overdue_seconds{key="edge"} 3600
 			t.Errorf("Failing after the store recovered = %+v, want none", got)
 		}
 		time.Sleep(9 * time.Minute)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 	})
 }
 
 // The node may stop, or a response may be lost, between any two steps. The restarted rotator must continue
 // with the same secret.
-func TestARestartBetweenTheSteps(t *testing.T) {
+func TestRotationResumesAfterRestartAtAnyStep(t *testing.T) {
 	for _, at := range []string{"propose", "propose: lost answer", "store", "store: lost answer", "complete",
 		"complete: lost answer"} {
 		t.Run(at, func(t *testing.T) {
@@ -176,7 +176,7 @@ func TestARestartBetweenTheSteps(t *testing.T) {
 				defer mesh.start()() // a third start must find nothing to do
 				time.Sleep(10 * time.Second)
 
-				mesh.rotated(first)
+				mesh.checkRotated(first)
 				for _, s := range mesh.stored() {
 					if s != mesh.stored()[0] {
 						t.Error("the secret store received two different secrets for one rotation")
@@ -190,7 +190,7 @@ func TestARestartBetweenTheSteps(t *testing.T) {
 	}
 }
 
-func TestANewerPendingRotationIsLeftAlone(t *testing.T) {
+func TestPendingRotationFromNewerVersionIsLeftAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		id := mesh.current().ID
@@ -212,11 +212,11 @@ func TestANewerPendingRotationIsLeftAlone(t *testing.T) {
 	})
 }
 
-func TestAViewThatLagsMakesNoSecondSuccessor(t *testing.T) {
+func TestLaggingViewDoesNotCauseSecondSuccessor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
-		mesh.behind = true
+		mesh.viewLags = true
 		defer mesh.start()()
 
 		time.Sleep(period + 10*time.Minute)
@@ -225,12 +225,12 @@ func TestAViewThatLagsMakesNoSecondSuccessor(t *testing.T) {
 		}
 
 		mesh.mu.Lock()
-		mesh.behind = false
-		mesh.show()
+		mesh.viewLags = false
+		mesh.publishView()
 		mesh.mu.Unlock()
 		time.Sleep(10 * time.Minute)
 
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 		if len(mesh.stored()) != 1 {
 			t.Errorf("the secret store received %d secrets, want 1", len(mesh.stored()))
 		}
@@ -240,14 +240,14 @@ func TestAViewThatLagsMakesNoSecondSuccessor(t *testing.T) {
 func TestKeyIsRotatedAgainAfterARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
-		first, backup := mesh.current(), mesh.next
+		first, backup := mesh.current(), mesh.committed
 		defer mesh.start()()
 		time.Sleep(period + 10*time.Minute)
 		lost := mesh.current()
 
 		mesh.mu.Lock()
-		mesh.next = backup
-		mesh.show()
+		mesh.committed = backup
+		mesh.publishView()
 		mesh.mu.Unlock()
 		time.Sleep(10 * time.Minute)
 
@@ -261,26 +261,26 @@ func TestKeyIsRotatedAgainAfterARestore(t *testing.T) {
 func TestKeyIsRotatedAgainIfTheViewMissedTheLostRotation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
-		first, restored := mesh.current(), *mesh.next
+		first, restored := mesh.current(), *mesh.committed
 		restored.Revision.Epoch++
-		mesh.behind = true
+		mesh.viewLags = true
 		defer mesh.start()()
 		time.Sleep(period + 10*time.Minute)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 
 		mesh.mu.Lock()
-		mesh.next, mesh.behind = &restored, false
-		mesh.show()
+		mesh.committed, mesh.viewLags = &restored, false
+		mesh.publishView()
 		mesh.mu.Unlock()
 		time.Sleep(10 * time.Minute)
 
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 	})
 }
 
 // The completion may have to wait for an administrator's approval. The secret store must not be written
 // again in the meantime.
-func TestACompletionThatMustWait(t *testing.T) {
+func TestDelayedCompletionStoresSecretOnlyOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
@@ -295,7 +295,7 @@ func TestACompletionThatMustWait(t *testing.T) {
 
 		mesh.setFail("complete", nil)
 		time.Sleep(2 * time.Minute)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 		if len(mesh.stored()) != 1 {
 			t.Errorf("the secret store received %d secrets, want 1", len(mesh.stored()))
 		}
@@ -304,7 +304,7 @@ func TestACompletionThatMustWait(t *testing.T) {
 
 // Each case changes the key during a rotation. The pending secret stays on disk only if the key is merely
 // suspended.
-func TestWhatEndsARotation(t *testing.T) {
+func TestKeyChangeStopsRotationInProgress(t *testing.T) {
 	other := keyring.Node{ID: "n-other", State: keyring.NodeActive}
 	for name, tc := range map[string]struct {
 		change func(k keyring.Key) (keyring.Key, error)
@@ -347,7 +347,7 @@ func TestWhatEndsARotation(t *testing.T) {
 	}
 }
 
-func TestASecretThatIsLostWithTheDiskIsMadeAnew(t *testing.T) {
+func TestCorruptPendingSecretIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
@@ -363,14 +363,14 @@ func TestASecretThatIsLostWithTheDiskIsMadeAnew(t *testing.T) {
 		mesh.setFail("store", nil)
 		defer mesh.start()()
 		time.Sleep(time.Second)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 		if open, revoked := mesh.proposals(); open != 0 || revoked != 1 {
 			t.Errorf("%d open proposals and %d revoked, want 0 open and the lost one revoked", open, revoked)
 		}
 	})
 }
 
-func TestAJobThatIsConfiguredNoMoreLeavesNoSecret(t *testing.T) {
+func TestPendingSecretOfRemovedJobIsDeleted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		mesh.setFail("store", errors.New("away"))

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/saml"
 )
 
-func TestRequestAsksForExactlyTheClasses(t *testing.T) {
+func TestAuthnRequestAsksForExactContextClasses(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	for _, classes := range [][]string{nil, {"phr", "https://refeds.org/profile/mfa"}} {
@@ -50,7 +50,7 @@ func (f *forger) readElement(response *etree.Element) (*saml.Answer, error) {
 	return f.mesh.Read(f.provider, base64.StdEncoding.EncodeToString(text), requestID)
 }
 
-func TestOnlyTheSignedClassCounts(t *testing.T) {
+func TestACRComesOnlyFromSignedContextClass(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	f.attributes = attribute("acr", "phr")

@@ -22,7 +22,7 @@ func (f *forger) read(response *etree.Element) *saml.Answer {
 	return answer
 }
 
-func TestGroupsAreReadOrNotKnown(t *testing.T) {
+func TestGroupsAreParsedOrReportedAsUnknown(t *testing.T) {
 	t.Parallel()
 	const xsi = ` xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" `
 	in := func(values ...string) string { return attribute("groups", values...) }
@@ -71,7 +71,7 @@ func TestGroupsAreReadOrNotKnown(t *testing.T) {
 	}
 }
 
-func TestGroupsAreReadHoweverTheAnswerIsProtected(t *testing.T) {
+func TestGroupsAreReadWithAnySigningAndEncryption(t *testing.T) {
 	t.Parallel()
 	const space = "urn:oasis:names:tc:SAML:2.0:assertion"
 	alone := func(f *forger) *etree.Element {
@@ -144,7 +144,7 @@ func TestGroupsInCDATAAreRead(t *testing.T) {
 	}
 }
 
-func TestGroupsOfAnAnswerWithTwoAssertionsAreNotKnown(t *testing.T) {
+func TestGroupsAreUnknownWithTwoAssertions(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	f.attributes = attribute("groups", "eng")
@@ -159,7 +159,7 @@ func TestGroupsOfAnAnswerWithTwoAssertionsAreNotKnown(t *testing.T) {
 	}
 }
 
-func TestSecondFactorAndIndentedValues(t *testing.T) {
+func TestClaimsMapMFAAndTrimIndentedValues(t *testing.T) {
 	t.Parallel()
 	// https://learn.microsoft.com/entra/identity-platform/single-sign-on-saml-protocol
 	const (

@@ -30,7 +30,7 @@ func (f *forger) trust(text, entityID string) {
 	}
 }
 
-func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
+func TestBadMetadataEntryDoesNotAffectOthers(t *testing.T) {
 	t.Parallel()
 	first := newForger(t)
 	good := metadata(first.from, first.key.Leaf)
@@ -96,7 +96,7 @@ func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
 	}
 }
 
-func TestACertificateWithANegativeSerialNumberCarriesItsKey(t *testing.T) {
+func TestCertificateWithNegativeSerialNumberVerifiesSignatures(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	der := bytes.Clone(f.key.Leaf.Raw)
@@ -116,7 +116,7 @@ func TestACertificateWithANegativeSerialNumberCarriesItsKey(t *testing.T) {
 	}
 }
 
-func TestMetadataThatHasExpiredVerifiesNothing(t *testing.T) {
+func TestExpiredMetadataRejectsAssertions(t *testing.T) {
 	t.Parallel()
 	for _, element := range []string{"<EntityDescriptor", "<IDPSSODescriptor"} {
 		f := newForger(t)
@@ -130,7 +130,7 @@ func TestMetadataThatHasExpiredVerifiesNothing(t *testing.T) {
 	}
 }
 
-func TestARequestNamesAFormatOfTheNameIDOnlyIfAskedTo(t *testing.T) {
+func TestAuthnRequestIncludesNameIDFormatOnlyIfConfigured(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	for format, want := range map[string]string{
@@ -153,7 +153,7 @@ func TestARequestNamesAFormatOfTheNameIDOnlyIfAskedTo(t *testing.T) {
 	}
 }
 
-func TestASignOutIsConfirmedAtTheAddressForResponses(t *testing.T) {
+func TestLogoutResponseIsSentToResponseLocation(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	const both = ` Location="https://idp.example.com/out" ResponseLocation="https://idp.example.com/done"/>`

@@ -200,7 +200,7 @@ func encode(t testing.TB, response *etree.Element) string {
 	return base64.StdEncoding.EncodeToString(text)
 }
 
-func TestAnAnswerIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
+func TestReadAcceptsOnlyFullyValidResponses(t *testing.T) {
 	t.Parallel()
 	signed := (*forger).signedAssertion
 	for name, test := range map[string]struct {
@@ -267,7 +267,7 @@ func (f *forger) without(path string) *etree.Element {
 
 // The cases are the XML signature wrapping variants of SAML Raider: the signed element stays somewhere in
 // the document, and a forged element is placed where a parser may look.
-func TestSignatureWrappingMakesNobodyElse(t *testing.T) {
+func TestSignatureWrappingCannotChangeSubject(t *testing.T) {
 	t.Parallel()
 	unsigned := func(el *etree.Element) *etree.Element {
 		c := el.Copy()
@@ -368,7 +368,7 @@ func TestSignatureWrappingMakesNobodyElse(t *testing.T) {
 	}
 }
 
-func TestXMLThatReadersTakeDifferently(t *testing.T) {
+func TestReadHandlesAmbiguousAndOversizedXML(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	f.nameID = ana + "<!-- -->.evil.example"
@@ -395,7 +395,7 @@ func TestXMLThatReadersTakeDifferently(t *testing.T) {
 	}
 }
 
-func TestClaims(t *testing.T) {
+func TestClaimsAreMappedFromAttributes(t *testing.T) {
 	t.Parallel()
 	const oid = "urn:oid:0.9.2342.19200300.100.1.3"
 	for name, test := range map[string]struct {
@@ -447,7 +447,7 @@ func TestClaims(t *testing.T) {
 	}
 }
 
-func TestMetadataThatUsersCouldNotSignInBy(t *testing.T) {
+func TestParseMetadataRejectsUnusableProviders(t *testing.T) {
 	t.Parallel()
 	c := newForger(t).key.Leaf
 	one, two := metadata("https://a.example", c), metadata("https://b.example", c)
@@ -472,7 +472,7 @@ func TestMetadataThatUsersCouldNotSignInBy(t *testing.T) {
 	}
 }
 
-func TestTheMeshsMetadataHasTheNextCertificateToo(t *testing.T) {
+func TestMeshMetadataListsCurrentAndNextCertificate(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	text, err := f.mesh.Metadata()
@@ -488,7 +488,7 @@ func TestTheMeshsMetadataHasTheNextCertificateToo(t *testing.T) {
 	}
 }
 
-func TestAKeyThatCannotBeUsedIsRefused(t *testing.T) {
+func TestParseKeyRequiresKeyWithMatchingCertificate(t *testing.T) {
 	t.Parallel()
 	private, certificate, _ := strings.Cut(string(keys()[0]), "-----BEGIN CERTIFICATE-----")
 	_, other, _ := strings.Cut(string(keys()[1]), "-----BEGIN CERTIFICATE-----")
@@ -508,7 +508,7 @@ func TestAKeyThatCannotBeUsedIsRefused(t *testing.T) {
 }
 
 // redirectMessage deflates and base64-encodes text, as the HTTP-Redirect binding does for a URL.
-func message(t testing.TB, text string) string {
+func redirectMessage(t testing.TB, text string) string {
 	t.Helper()
 	var out bytes.Buffer
 	w, err := flate.NewWriter(&out, flate.BestCompression)
@@ -524,7 +524,7 @@ func message(t testing.TB, text string) string {
 	return base64.StdEncoding.EncodeToString(out.Bytes())
 }
 
-func TestAnAnswerToASignOut(t *testing.T) {
+func TestEndedReportsSuccessfulLogoutResponse(t *testing.T) {
 	t.Parallel()
 	const response = `<samlp:LogoutResponse xmlns:samlp="urn:oasis:names:tc:SAML:2.0:protocol">` +
 		`<Issuer xmlns="urn:oasis:names:tc:SAML:2.0:assertion">https://idp.example.com</Issuer><samlp:Status>` +
@@ -538,7 +538,7 @@ func TestAnAnswerToASignOut(t *testing.T) {
 		"not done": {strings.Replace(response, "Success", "Responder", 1), false},
 		"a bomb":   {response + strings.Repeat(" ", 1<<20), false},
 	} {
-		if got := saml.Ended(message(t, test.text)); got != test.want {
+		if got := saml.Ended(redirectMessage(t, test.text)); got != test.want {
 			t.Errorf("%s: Ended = %v, want %v", name, got, test.want)
 		}
 		if got := saml.Ended(base64.StdEncoding.EncodeToString([]byte(test.text))); got != test.want {
@@ -546,7 +546,7 @@ func TestAnAnswerToASignOut(t *testing.T) {
 		}
 
 		f := newForger(t)
-		query := url.Values{"SAMLRequest": {message(t, test.text)}}.Encode()
+		query := url.Values{"SAMLRequest": {redirectMessage(t, test.text)}}.Encode()
 		if _, err := f.mesh.ReadSignOut(f.provider, query); err == nil ||
 			strings.Contains(err.Error(), "too long") != (name == "a bomb") {
 			t.Errorf("%s: ReadSignOut: got error %v, want an error, with \"too long\" only for the decompression bomb",
@@ -576,7 +576,7 @@ func FuzzAnswers(f *testing.F) {
 		_ = saml.Issuer(encoded)
 		_ = saml.Ended(encoded)
 
-		query := url.Values{"SAMLRequest": {message(t, string(text))}}.Encode()
+		query := url.Values{"SAMLRequest": {redirectMessage(t, string(text))}}.Encode()
 		if asked, err := forger.mesh.ReadSignOut(forger.provider, query); err == nil {
 			t.Errorf("ReadSignOut accepted an unauthenticated sign-out of %q", asked.NameID)
 		}

@@ -17,14 +17,14 @@ import (
 
 // secretsManager is a fake AWS Secrets Manager with one secret. It speaks the JSON 1.1 protocol.
 type secretsManager struct {
-	versions map[string]string // secret values by version ID
-	refuse   map[string]string // the error code to return, by operation
-	busy     int
-	lag      int // the number of reads that do not see a new version yet
-	spoil    bool
+	versions          map[string]string // secret values by version ID
+	refuse            map[string]string // the error code to return, by operation
+	busy              int
+	lag               int // the number of reads that do not see a new version yet
+	returnsWrongValue bool
 }
 
-func (m *secretsManager) serve(w http.ResponseWriter, _ int, r seen) {
+func (m *secretsManager) serve(w http.ResponseWriter, _ int, r recordedRequest) {
 	w.Header().Set("Content-Type", "application/x-amz-json-1.1")
 	operation := strings.TrimPrefix(r.header.Get("X-Amz-Target"), "secretsmanager.")
 	refuse := func(status int, code, message string) {
@@ -78,7 +78,7 @@ func (m *secretsManager) serve(w http.ResponseWriter, _ int, r seen) {
 			return
 		}
 		answer["VersionId"], answer["SecretString"] = req.VersionID, m.versions[req.VersionID]
-		if m.spoil {
+		if m.returnsWrongValue {
 			answer["SecretString"] = "another"
 		}
 	default:
@@ -102,7 +102,7 @@ func awsEnvironment(t *testing.T) {
 	}
 }
 
-func TestAWSSecretsManagerKeepsAKey(t *testing.T) {
+func TestAWSSecretsManagerStoresKey(t *testing.T) {
 	awsEnvironment(t)
 	for name, m := range map[string]*secretsManager{
 		"and gives it back":              {},
@@ -134,7 +134,7 @@ func TestAWSSecretsManagerKeepsAKey(t *testing.T) {
 	}
 }
 
-func TestAWSSecretsManagerThatDoesNotKeepAKey(t *testing.T) {
+func TestAWSSecretsManagerReportsFailures(t *testing.T) {
 	awsEnvironment(t)
 	for name, tc := range map[string]struct {
 		m        *secretsManager
@@ -145,7 +145,7 @@ func TestAWSSecretsManagerThatDoesNotKeepAKey(t *testing.T) {
 		"no permission":            {&secretsManager{refuse: map[string]string{"PutSecretValue": "AccessDeniedException"}}, fault.Denied, "not shown, because it contains the key"},
 		"never visible":            {&secretsManager{lag: 100}, fault.Unavailable, "cannot be read yet"},
 		"busy":                     {&secretsManager{busy: 100}, fault.Unavailable, "InternalServiceError"},
-		"another thing comes back": {&secretsManager{spoil: true}, fault.Unavailable, "a different value than was written"},
+		"another thing comes back": {&secretsManager{returnsWrongValue: true}, fault.Unavailable, "a different value than was written"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			tc.m.versions = map[string]string{}
@@ -163,7 +163,7 @@ func TestAWSSecretsManagerThatDoesNotKeepAKey(t *testing.T) {
 		err := newSecretStore(t, secretstore.Config{AWS: secretstore.AWS{SecretID: "iapmesh/edge", Region: "eu-west-1",
 			Endpoint: s.URL}}).Put(t.Context(), secret)
 		wantError(t, "no credentials", err, fault.Unavailable, "credentials", secret)
-		if holds(fmt.Sprint(s.requests()), secret) {
+		if containsSecret(fmt.Sprint(s.requests()), secret) {
 			t.Error("the secret was sent although there are no credentials to sign the request")
 		}
 	})

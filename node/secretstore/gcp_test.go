@@ -27,14 +27,14 @@ const gcpName = "projects/p/secrets/edge"
 
 // gcpSecrets is a fake Google Secret Manager with one secret. It speaks the REST API.
 type gcpSecrets struct {
-	versions []string
-	refuse   map[string]int // the HTTP status to return, by verb (addVersion or access)
-	busy     int
-	spoil    bool
-	damage   bool
+	versions             []string
+	refuse               map[string]int // the HTTP status to return, by verb (addVersion or access)
+	busy                 int
+	returnsWrongValue    bool
+	returnsWrongChecksum bool
 }
 
-func (g *gcpSecrets) serve(w http.ResponseWriter, _ int, r seen) {
+func (g *gcpSecrets) serve(w http.ResponseWriter, _ int, r recordedRequest) {
 	w.Header().Set("Content-Type", "application/json")
 	refuse := func(code int, status, message string) {
 		w.WriteHeader(code)
@@ -75,11 +75,11 @@ func (g *gcpSecrets) serve(w http.ResponseWriter, _ int, r seen) {
 			return
 		}
 		data := g.versions[n-1]
-		if g.spoil {
+		if g.returnsWrongValue {
 			data = "another"
 		}
 		sum := castagnoli([]byte(data))
-		if g.damage {
+		if g.returnsWrongChecksum {
 			sum = "1"
 		}
 		_ = json.NewEncoder(w).Encode(map[string]any{
@@ -103,7 +103,7 @@ func gcpEnvironment(t *testing.T) {
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	must.Do(t, err)
 
-	tokens := serve(t, func(w http.ResponseWriter, _ int, _ seen) {
+	tokens := serve(t, func(w http.ResponseWriter, _ int, _ recordedRequest) {
 		w.Header().Set("Content-Type", "application/json")
 		_ = json.NewEncoder(w).Encode(map[string]any{"access_token": "test-token", "token_type": "Bearer",
 			"expires_in": 3600})
@@ -122,7 +122,7 @@ func gcpEnvironment(t *testing.T) {
 	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", file)
 }
 
-func TestGoogleSecretManagerKeepsAKey(t *testing.T) {
+func TestGoogleSecretManagerStoresKey(t *testing.T) {
 	gcpEnvironment(t)
 	for name, tc := range map[string]struct {
 		g    gcpSecrets
@@ -151,7 +151,7 @@ func TestGoogleSecretManagerKeepsAKey(t *testing.T) {
 	}
 }
 
-func TestGoogleSecretManagerThatDoesNotKeepAKey(t *testing.T) {
+func TestGoogleSecretManagerReportsFailures(t *testing.T) {
 	gcpEnvironment(t)
 	for name, tc := range map[string]struct {
 		g        gcpSecrets
@@ -162,8 +162,8 @@ func TestGoogleSecretManagerThatDoesNotKeepAKey(t *testing.T) {
 			fault.Invalid, "create it first"},
 		"no permission": {gcpSecrets{refuse: map[string]int{"addVersion": http.StatusForbidden}},
 			fault.Denied, "not shown, because it contains the key"},
-		"another thing comes back": {gcpSecrets{spoil: true}, fault.Unavailable, "a different value than was written"},
-		"it comes back damaged":    {gcpSecrets{damage: true}, fault.Unavailable, "a different value than was written"},
+		"another thing comes back": {gcpSecrets{returnsWrongValue: true}, fault.Unavailable, "a different value than was written"},
+		"it comes back damaged":    {gcpSecrets{returnsWrongChecksum: true}, fault.Unavailable, "a different value than was written"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			g, secret := tc.g, newSecret(t)

@@ -50,13 +50,13 @@ func wantError(
 	if !fault.Is(err, kind) || !strings.Contains(fmt.Sprint(err), wantText) {
 		t.Errorf("%s: got error %v (kind %v), want kind %v with %q", what, err, fault.KindOf(err), kind, wantText)
 	}
-	if holds(fmt.Sprint(err), secret) {
+	if containsSecret(fmt.Sprint(err), secret) {
 		t.Errorf("%s: the error contains the secret", what)
 	}
 }
 
 // containsSecret reports whether text contains the secret or a large part of it, in plain or encoded form.
-func holds(text string, secret keyring.ProvisioningSecret) bool {
+func containsSecret(text string, secret keyring.ProvisioningSecret) bool {
 	whole := secret.String()
 	body := whole[len("iapk_")+17:]
 	for _, form := range []string{body[:20], body[len(body)-20:], hex.EncodeToString([]byte(whole))[20:],
@@ -69,7 +69,7 @@ func holds(text string, secret keyring.ProvisioningSecret) bool {
 }
 
 // recordedRequest is a request as the test server received it.
-type seen struct {
+type recordedRequest struct {
 	method, path string
 	header       http.Header
 	body         string
@@ -79,11 +79,11 @@ type seen struct {
 type server struct {
 	*httptest.Server
 	mu     sync.Mutex
-	seen   []seen                                     // guarded by mu
-	answer func(w http.ResponseWriter, n int, r seen) // n is the number of earlier requests
+	seen   []recordedRequest                                     // guarded by mu
+	answer func(w http.ResponseWriter, n int, r recordedRequest) // n is the number of earlier requests
 }
 
-func serve(t testing.TB, answer func(w http.ResponseWriter, n int, r seen)) *server {
+func serve(t testing.TB, answer func(w http.ResponseWriter, n int, r recordedRequest)) *server {
 	t.Helper()
 	s := &server{answer: answer}
 	s.Server = httptest.NewServer(s)
@@ -93,7 +93,7 @@ func serve(t testing.TB, answer func(w http.ResponseWriter, n int, r seen)) *ser
 
 // serveTLS is like serve, but uses TLS. It also returns the path of a file with the server's CA
 // certificate.
-func serveTLS(t testing.TB, answer func(w http.ResponseWriter, n int, r seen)) (*server, string) {
+func serveTLS(t testing.TB, answer func(w http.ResponseWriter, n int, r recordedRequest)) (*server, string) {
 	t.Helper()
 	s := &server{answer: answer}
 	s.Server = httptest.NewTLSServer(s)
@@ -108,29 +108,29 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
 	s.mu.Lock()
 	n := len(s.seen)
-	got := seen{r.Method, r.URL.RequestURI(), r.Header, string(body)}
+	got := recordedRequest{r.Method, r.URL.RequestURI(), r.Header, string(body)}
 	s.seen = append(s.seen, got)
 	s.mu.Unlock()
 	s.answer(w, n, got)
 }
 
-func (s *server) requests() []seen {
+func (s *server) requests() []recordedRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return append([]seen(nil), s.seen...)
+	return append([]recordedRequest(nil), s.seen...)
 }
 
 // onlyInBodies checks that no request carries the secret anywhere but in its body.
 func (s *server) onlyInBodies(t testing.TB, secret keyring.ProvisioningSecret) {
 	t.Helper()
 	for _, r := range s.requests() {
-		if holds(r.path, secret) || holds(fmt.Sprint(r.header), secret) {
+		if containsSecret(r.path, secret) || containsSecret(fmt.Sprint(r.header), secret) {
 			t.Errorf("%s %s: the secret appears in the URL or a header, want it only in the body", r.method, r.path)
 		}
 	}
 }
 
-func TestAFileIsReplacedWhole(t *testing.T) {
+func TestFileStoreReplacesContentAndRestrictsMode(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	path := filepath.Join(dir, "edge.key")
@@ -154,7 +154,7 @@ func TestAFileIsReplacedWhole(t *testing.T) {
 	}
 }
 
-func TestAFileThatCannotBeReplacedStaysAsItIs(t *testing.T) {
+func TestFileStoreRefusesUnwritableTargets(t *testing.T) {
 	t.Parallel()
 	dir, secret := t.TempDir(), newSecret(t)
 	must.Do(t, os.Mkdir(filepath.Join(dir, "directory"), 0o700))
@@ -178,7 +178,7 @@ func script(body string, args ...string) []string {
 	return append([]string{"/bin/sh", "-c", body, "store-key"}, args...)
 }
 
-func TestACommandGetsTheSecretOnItsInputAndNowhereElse(t *testing.T) {
+func TestCommandStorePassesSecretOnlyOnStdin(t *testing.T) {
 	t.Setenv("IAPMESH_TEST_JOIN_KEY", "iapk_somebody's") // a node may have joined with a key from such a variable
 	t.Setenv("IAPMESH_TEST_REGION", "eu-west")
 	dir, secret := t.TempDir(), newSecret(t)
@@ -199,7 +199,7 @@ tr '\0' '\n' < /proc/$$/cmdline > "$1/cmdline"
 	if got["stdin"] != secret.String()+"\n" {
 		t.Errorf("the command's stdin has %d bytes, want the secret plus a newline", len(got["stdin"]))
 	}
-	if holds(got["env"], secret) || holds(got["cmdline"], secret) || strings.Contains(got["env"], "iapk_") {
+	if containsSecret(got["env"], secret) || containsSecret(got["cmdline"], secret) || strings.Contains(got["env"], "iapk_") {
 		t.Error("a provisioning key appears in the command's environment or arguments")
 	}
 	if !strings.Contains(got["env"], "IAPMESH_TEST_REGION=eu-west") {
@@ -207,7 +207,7 @@ tr '\0' '\n' < /proc/$$/cmdline > "$1/cmdline"
 	}
 }
 
-func TestWhatACommandPrintsIsNotRepeated(t *testing.T) {
+func TestCommandStoreErrorOmitsCommandOutput(t *testing.T) {
 	t.Parallel()
 	secret := newSecret(t)
 	for name, body := range map[string]string{"plain": "cat; exit 3", "encoded": "base64 >&2; exit 3",
@@ -220,7 +220,7 @@ func TestWhatACommandPrintsIsNotRepeated(t *testing.T) {
 	}
 }
 
-func TestACommandThatHangsIsEnded(t *testing.T) {
+func TestCommandStoreKillsHangingCommand(t *testing.T) {
 	t.Parallel()
 	dir, secret := t.TempDir(), newSecret(t)
 	s := newSecretStore(t, secretstore.Config{Command: script(`
@@ -260,7 +260,7 @@ wait
 // that must be killed.
 const patience = 2 * time.Minute
 
-func TestConfigurations(t *testing.T) {
+func TestConfigValidate(t *testing.T) {
 	t.Parallel()
 	vault := secretstore.Vault{Address: "https://vault.example.com", Mount: "secret", Path: "iapmesh/edge"}
 	vault.Token.File = "/run/token"
@@ -321,7 +321,7 @@ func TestConfigurations(t *testing.T) {
 	}
 }
 
-func TestWhatAMachineLacks(t *testing.T) {
+func TestConfigCheckReportsMissingOrUnusableFiles(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	write := func(name string, mode os.FileMode) string {

@@ -15,16 +15,16 @@ import (
 )
 
 // fakeVaultKV is a fake KV version 2 engine with one secret. It follows Vault's API documentation.
-type kv struct {
-	versions []map[string]any
-	mayRead  bool
-	mayWrite bool
-	race     bool // another client writes just before each write
-	busy     int  // the number of initial requests that get a 503
-	spoil    bool
+type fakeVaultKV struct {
+	versions          []map[string]any
+	mayRead           bool
+	mayWrite          bool
+	race              bool // another client writes just before each write
+	busy              int  // the number of initial requests that get a 503
+	returnsWrongValue bool
 }
 
-func (k *kv) serve(w http.ResponseWriter, _ int, r seen) {
+func (k *fakeVaultKV) serve(w http.ResponseWriter, _ int, r recordedRequest) {
 	refuse := func(code int, why ...string) {
 		w.WriteHeader(code)
 		_ = json.NewEncoder(w).Encode(map[string]any{"errors": append([]string{}, why...)})
@@ -54,7 +54,7 @@ func (k *kv) serve(w http.ResponseWriter, _ int, r seen) {
 			refuse(http.StatusNotFound)
 		default:
 			data := k.versions[len(k.versions)-1]
-			if k.spoil {
+			if k.returnsWrongValue {
 				data = map[string]any{"key": "another"}
 			}
 			_ = json.NewEncoder(w).Encode(map[string]any{"data": map[string]any{"data": data, "metadata": meta()}})
@@ -94,21 +94,21 @@ func vaultConfig(t testing.TB, address string) secretstore.Config {
 	return c
 }
 
-func TestVaultKeepsAKey(t *testing.T) {
+func TestVaultStoresKey(t *testing.T) {
 	t.Setenv("VAULT_TOKEN", "s.another") // the store must ignore these environment variables
 	t.Setenv("VAULT_NAMESPACE", "elsewhere")
 	t.Setenv("VAULT_ADDR", "http://127.0.0.1:1")
 
 	for name, tc := range map[string]struct {
-		engine   kv
+		engine   fakeVaultKV
 		versions int
 		other    bool // whether the existing field "other" must be preserved
 	}{
-		"for the first time": {kv{mayRead: true, mayWrite: true}, 1, false},
-		"beside another field": {kv{mayRead: true, mayWrite: true,
+		"for the first time": {fakeVaultKV{mayRead: true, mayWrite: true}, 1, false},
+		"beside another field": {fakeVaultKV{mayRead: true, mayWrite: true,
 			versions: []map[string]any{{"other": "ours", "key": "old"}}}, 2, true},
-		"by a token that only writes": {kv{mayWrite: true, versions: []map[string]any{{"key": "old"}}}, 2, false},
-		"after a moment":              {kv{mayRead: true, mayWrite: true, busy: 1}, 1, false},
+		"by a token that only writes": {fakeVaultKV{mayWrite: true, versions: []map[string]any{{"key": "old"}}}, 2, false},
+		"after a moment":              {fakeVaultKV{mayRead: true, mayWrite: true, busy: 1}, 1, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			engine := tc.engine
@@ -143,9 +143,9 @@ func TestVaultKeepsAKey(t *testing.T) {
 	}
 }
 
-func TestVaultUnderANamespaceAndField(t *testing.T) {
+func TestVaultUsesConfiguredNamespaceAndField(t *testing.T) {
 	t.Parallel()
-	engine := kv{mayRead: true, mayWrite: true}
+	engine := fakeVaultKV{mayRead: true, mayWrite: true}
 	s := serve(t, engine.serve)
 	c := vaultConfig(t, s.URL)
 	c.Vault.Namespace, c.Vault.Field = "team", "provisioning_key"
@@ -159,18 +159,18 @@ func TestVaultUnderANamespaceAndField(t *testing.T) {
 	}
 }
 
-func TestVaultThatDoesNotKeepAKey(t *testing.T) {
+func TestVaultReportsFailures(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		engine   kv
+		engine   fakeVaultKV
 		kind     fault.Kind
 		wantText string
 	}{
-		"no permission": {kv{mayRead: true}, fault.Denied, "not shown, because it contains the key"},
-		"somebody else was faster": {kv{mayRead: true, mayWrite: true, race: true}, fault.Unavailable,
+		"no permission": {fakeVaultKV{mayRead: true}, fault.Denied, "not shown, because it contains the key"},
+		"somebody else was faster": {fakeVaultKV{mayRead: true, mayWrite: true, race: true}, fault.Unavailable,
 			"did not match"},
-		"sealed": {kv{mayRead: true, mayWrite: true, busy: 100}, fault.Unavailable, "sealed"},
-		"another thing comes back": {kv{mayRead: true, mayWrite: true, spoil: true}, fault.Unavailable,
+		"sealed": {fakeVaultKV{mayRead: true, mayWrite: true, busy: 100}, fault.Unavailable, "sealed"},
+		"another thing comes back": {fakeVaultKV{mayRead: true, mayWrite: true, returnsWrongValue: true}, fault.Unavailable,
 			"a different value than was written"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -183,15 +183,15 @@ func TestVaultThatDoesNotKeepAKey(t *testing.T) {
 	}
 
 	secret := newSecret(t)
-	s, _ := serveTLS(t, (&kv{mayRead: true, mayWrite: true}).serve)
+	s, _ := serveTLS(t, (&fakeVaultKV{mayRead: true, mayWrite: true}).serve)
 	wantError(t, "a server that nobody vouches for", newSecretStore(t, vaultConfig(t, s.URL)).Put(t.Context(),
 		secret), fault.Unavailable, "certificate", secret)
 	if n := len(s.requests()); n != 0 {
 		t.Errorf("the server with an untrusted certificate received %d requests, want 0", n)
 	}
 
-	away := serve(t, (&kv{mayRead: true, mayWrite: true}).serve)
-	redirect := serve(t, func(w http.ResponseWriter, _ int, r seen) {
+	away := serve(t, (&fakeVaultKV{mayRead: true, mayWrite: true}).serve)
+	redirect := serve(t, func(w http.ResponseWriter, _ int, r recordedRequest) {
 		w.Header().Set("Location", away.URL+r.path)
 		w.WriteHeader(http.StatusTemporaryRedirect)
 	})
@@ -200,7 +200,7 @@ func TestVaultThatDoesNotKeepAKey(t *testing.T) {
 		t.Error("Put succeeded after a redirect, want an error")
 	}
 	for _, r := range away.requests() {
-		if holds(fmt.Sprint(r), secret) {
+		if containsSecret(fmt.Sprint(r), secret) {
 			t.Error("the secret was sent to the target of a redirect")
 		}
 	}

@@ -15,12 +15,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
-func job(p *platform, claims string) string {
+func jobServiceYAML(p *platform, claims string) string {
 	return "kind: Service\nname: job\ntokens:\n- issuer: https://id.example.com\n  claims: {" + claims +
 		"}\n  keys: '" + p.keys() + "'\n"
 }
 
-func TestAudiencesThatAServiceNames(t *testing.T) {
+func TestTokenAudienceDeterminesAcceptingHosts(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	for _, tc := range []struct{ named, audience, countsOn string }{
@@ -43,9 +43,9 @@ func TestAudiencesThatAServiceNames(t *testing.T) {
 		if tc.named != "" {
 			claims += ", aud: " + tc.named
 		}
-		m := newMesh(t, job(p, claims))
+		m := newMesh(t, jobServiceYAML(p, claims))
 		v := m.verifier()
-		token := p.sign(with(t, m.now, `{"iss": "https://id.example.com", "sub": "job", "aud": `+tc.audience+`}`, nil))
+		token := p.sign(claimsAt(t, m.now, `{"iss": "https://id.example.com", "sub": "job", "aud": `+tc.audience+`}`, nil))
 
 		var got []string
 		for _, name := range []string{"shop", "pay"} {
@@ -59,25 +59,25 @@ func TestAudiencesThatAServiceNames(t *testing.T) {
 	}
 }
 
-func TestAnOpenCallEndsWhenItsAudienceIsRemoved(t *testing.T) {
+func TestOpenCallEndsWhenAudienceIsRemoved(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
-	m := newMesh(t, job(p, "sub: job, aud: shop"))
+	m := newMesh(t, jobServiceYAML(p, "sub: job, aud: shop"))
 	v := m.verifier()
-	s, err := m.verify(v, host, p.sign(with(t, m.now, `{"iss":"https://id.example.com","sub":"job","aud":"shop"}`, nil)))
+	s, err := m.verify(v, host, p.sign(claimsAt(t, m.now, `{"iss":"https://id.example.com","sub":"job","aud":"shop"}`, nil)))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	for claims, holds := range map[string]bool{"sub: job, aud: [shop, x]": true, "sub: job": false} {
-		m.apply(job(p, claims))
+		m.apply(jobServiceYAML(p, claims))
 		if err := v.Holds(m.view, s); (err == nil) != holds {
 			t.Errorf("Holds with claims {%s}: got error %v, want the call to continue: %v", claims, err, holds)
 		}
 	}
 }
 
-func TestCheckWarnsOfClaims(t *testing.T) {
+func TestCheckWarnsAboutQuestionableClaims(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	for claims, want := range map[string]string{
@@ -86,7 +86,7 @@ func TestCheckWarnsOfClaims(t *testing.T) {
 		"aud: 'api://shop'":                                           "restrict whose tokens are accepted",
 		"sub: job, iss: 'https://sts.example.com'":                    "tokens[0].claims.iss",
 	} {
-		got := strings.Join(service.Check(t.Context(), newMesh(t, job(p, claims)).config.Services["job"]), "\n")
+		got := strings.Join(service.Check(t.Context(), newMesh(t, jobServiceYAML(p, claims)).config.Services["job"]), "\n")
 		if (got == "") != (want == "") || !strings.Contains(got, want) {
 			t.Errorf("Check with claims {%s} = %q, want %q", claims, got, want)
 		}

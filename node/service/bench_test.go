@@ -37,7 +37,7 @@ func manyServices(b *testing.B) (*platform, *mesh, string) {
 	var yaml strings.Builder
 	for i := range 500 {
 		yaml.WriteString("---\n" + strings.NewReplacer("name: deploy", fmt.Sprint("name: s", i), "octo-repo",
-			fmt.Sprint("repo-", i)).Replace(deploy("keys: '"+p.keys()+"'")))
+			fmt.Sprint("repo-", i)).Replace(deployServiceYAML("keys: '"+p.keys()+"'")))
 	}
 	m := newMesh(b, strings.TrimPrefix(yaml.String(), "---\n"))
 	return p, m, strings.ReplaceAll(gitHub, "octo-repo", "repo-250")
@@ -46,7 +46,7 @@ func manyServices(b *testing.B) (*platform, *mesh, string) {
 // Budget: at most 1 µs, as for a session token.
 func BenchmarkVerifyCached(b *testing.B) {
 	p, m, claims := manyServices(b)
-	v, token := m.verifier(), p.sign(with(b, m.now, claims, nil))
+	v, token := m.verifier(), p.sign(claimsAt(b, m.now, claims, nil))
 	b.ReportAllocs()
 	defer cpu(b)()
 	for b.Loop() {
@@ -61,7 +61,7 @@ func BenchmarkVerifyCold(b *testing.B) {
 	p, m, claims := manyServices(b)
 	v, tokens := m.verifier(), make([]string, 1000)
 	for i := range tokens {
-		tokens[i] = p.sign(with(b, m.now, claims, map[string]any{"run_id": i}))
+		tokens[i] = p.sign(claimsAt(b, m.now, claims, map[string]any{"run_id": i}))
 	}
 
 	i := 0
@@ -81,7 +81,7 @@ func BenchmarkVerifyCold(b *testing.B) {
 func BenchmarkVerifyNotOurs(b *testing.B) {
 	p, m, claims := manyServices(b)
 	v := m.verifier()
-	token := p.sign(with(b, m.now, claims, map[string]any{"iss": "https://id.example.com"}))
+	token := p.sign(claimsAt(b, m.now, claims, map[string]any{"iss": "https://id.example.com"}))
 
 	b.ReportAllocs()
 	defer cpu(b)()

@@ -19,19 +19,19 @@ import (
 )
 
 // deployServiceYAML returns a Service that matches GitHub's example token.
-func deploy(keys string) string {
+func deployServiceYAML(keys string) string {
 	return "kind: Service\nname: deploy\ntokens:\n- issuer: https://token.actions.githubusercontent.com\n" +
 		"  claims: {repository: octo-org/octo-repo}\n  " + keys + "\n"
 }
 
 func encode(s string) string { return base64.RawURLEncoding.EncodeToString([]byte(s)) }
 
-func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
+func TestInvalidTokensAreRefusedOrLeftToApplication(t *testing.T) {
 	t.Parallel()
 	p, other := newPlatform(t, "key"), newPlatform(t, "key")
-	m := newMesh(t, deploy("keys: '"+p.keys()+"'"))
-	good := with(t, m.now, gitHub, nil)
-	changed := func(changes map[string]any) string { return p.sign(with(t, m.now, gitHub, changes)) }
+	m := newMesh(t, deployServiceYAML("keys: '"+p.keys()+"'"))
+	good := claimsAt(t, m.now, gitHub, nil)
+	changed := func(changes map[string]any) string { return p.sign(claimsAt(t, m.now, gitHub, changes)) }
 	at := func(d time.Duration) int64 { return m.now.Add(d).Unix() }
 
 	der, err := x509.MarshalPKIXPublicKey(p.key.Public())
@@ -117,10 +117,10 @@ func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
 }
 
 // An unauthenticated caller must not learn what the configuration requires.
-func TestOnlyASignedTokenIsToldWhy(t *testing.T) {
+func TestOnlyValidlySignedTokenGetsRefusalDetails(t *testing.T) {
 	t.Parallel()
 	p, stranger := newPlatform(t, "key"), newPlatform(t, "key")
-	m := newMesh(t, deploy("keys: '"+p.keys()+"'"))
+	m := newMesh(t, deployServiceYAML("keys: '"+p.keys()+"'"))
 
 	for change, want := range map[string]string{
 		`{"aud": "https://github.com/octo-org"}`: `it is for "https://github.com/octo-org": ask the platform for one for ` +
@@ -128,7 +128,7 @@ func TestOnlyASignedTokenIsToldWhy(t *testing.T) {
 		`{"repository": "x/y"}`: `claim repository: "x/y" fits no service`,
 	} {
 		key, value, _ := strings.Cut(strings.Trim(change, "{}\""), `": "`)
-		claims := with(t, m.now, gitHub, map[string]any{key: value})
+		claims := claimsAt(t, m.now, gitHub, map[string]any{key: value})
 		if _, err := m.verify(m.verifier(), host, p.sign(claims)); !errors.Is(err, service.ErrNotOurs) ||
 			err.Error() != service.ErrNotOurs.Error()+": "+want {
 			t.Errorf("validly signed token: got error %v, want ErrNotOurs with the detail %s", err, want)
@@ -142,8 +142,8 @@ func TestOnlyASignedTokenIsToldWhy(t *testing.T) {
 func FuzzVerify(f *testing.F) {
 	p := newPlatform(f, "key")
 	p.key = ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)) // a fixed key, so that every fuzzer process uses the same one
-	m := newMesh(f, deploy("keys: '"+p.keys()+"'"))
-	good := p.sign(with(f, m.now, gitHub, nil))
+	m := newMesh(f, deployServiceYAML("keys: '"+p.keys()+"'"))
+	good := p.sign(claimsAt(f, m.now, gitHub, nil))
 
 	for _, seed := range []string{"", "..", good, good + ".", strings.ReplaceAll(good, ".", ".."), "e30.e30.e30",
 		encode(`{"alg":"ES256","kid":"key"}`) + "." + encode(gitHub) + ".AAAA",

@@ -109,7 +109,7 @@ func (m *keyMesh) verify(view *state.View, at time.Time, call service.Call, toke
 	m.t.Helper()
 	v := service.New(service.Config{Now: func() time.Time { return at }})
 	s, err := v.ByKey(view, call, token)
-	if again, errAgain := v.ByKey(view, call, token); text(err) != text(errAgain) || !reflect.DeepEqual(s, again) {
+	if again, errAgain := v.ByKey(view, call, token); errorText(err) != errorText(errAgain) || !reflect.DeepEqual(s, again) {
 		m.t.Errorf("cached result = %+v (error %v), want the first result %+v (error %v)", again, errAgain, s, err)
 	}
 	return s, err
@@ -124,7 +124,7 @@ func (m *keyMesh) token(key keyring.ProvisioningSecret, issued time.Time, life t
 	return token
 }
 
-func TestAServiceCallsWithATokenOfItsKey(t *testing.T) {
+func TestTokenSignedWithServiceKeyIsAccepted(t *testing.T) {
 	t.Parallel()
 	m := newKeyMesh(t)
 	token := m.token(m.key, now, time.Hour)
@@ -164,7 +164,7 @@ func TestAServiceCallsWithATokenOfItsKey(t *testing.T) {
 	}
 }
 
-func TestATokenCountsAsLongAsItsKey(t *testing.T) {
+func TestTokenIsValidOnlyAsLongAsItsKey(t *testing.T) {
 	t.Parallel()
 	day := 24 * time.Hour
 	for name, tc := range map[string]struct {
@@ -180,10 +180,10 @@ func TestATokenCountsAsLongAsItsKey(t *testing.T) {
 		"after the key's end":      {func(k *keyring.Key) { k.ExpiresAt = now.Add(9 * day) }, 10 * day, 0, fault.Unauthenticated, "expired at"},
 		"in the grace period":      {rotated(5 * day), day, 5 * day, 0, ""},
 		"after the grace period":   {rotated(5 * day), 6 * day, 0, fault.Unauthenticated, "its grace ended"},
-		"retired":                  {in(keyring.KeyRetired), day, 0, fault.Unauthenticated, "retired"},
-		"suspended":                {in(keyring.KeySuspended), day, 0, fault.Unauthenticated, "suspended"},
-		"revoked":                  {in(keyring.KeyRevoked), day, 0, fault.Unauthenticated, "revoked"},
-		"pending":                  {in(keyring.KeyPending), day, 0, fault.Unauthenticated, "pending"},
+		"retired":                  {keyInState(keyring.KeyRetired), day, 0, fault.Unauthenticated, "retired"},
+		"suspended":                {keyInState(keyring.KeySuspended), day, 0, fault.Unauthenticated, "suspended"},
+		"revoked":                  {keyInState(keyring.KeyRevoked), day, 0, fault.Unauthenticated, "revoked"},
+		"pending":                  {keyInState(keyring.KeyPending), day, 0, fault.Unauthenticated, "pending"},
 		"in a moment":              {func(k *keyring.Key) { k.State, k.ProposedBy = keyring.KeyPending, "n-1" }, day, 0, fault.Unavailable, "in a moment"},
 		"before the key may begin": {func(k *keyring.Key) { k.NotBefore = now.Add(2 * day) }, day, 0, fault.Unauthenticated, "not_before"},
 	} {
@@ -199,7 +199,7 @@ func TestATokenCountsAsLongAsItsKey(t *testing.T) {
 			view, at := m.view(tc.change), now.Add(tc.at)
 			s, err := m.verify(view, at, m.call(), m.token(m.key, now, 100*day))
 			open, errOpen := service.Recheck(view, at, m.call(), before)
-			if diff := cmp.Diff(text(err), text(errOpen)); diff != "" {
+			if diff := cmp.Diff(errorText(err), errorText(errOpen)); diff != "" {
 				t.Errorf("Recheck of an open connection and ByKey return different errors (-ByKey +Recheck):\n%s", diff)
 			}
 
@@ -218,7 +218,7 @@ func TestATokenCountsAsLongAsItsKey(t *testing.T) {
 	}
 }
 
-func in(s keyring.KeyState) func(*keyring.Key) { return func(k *keyring.Key) { k.State = s } }
+func keyInState(s keyring.KeyState) func(*keyring.Key) { return func(k *keyring.Key) { k.State = s } }
 
 func rotated(grace time.Duration) func(*keyring.Key) {
 	return func(k *keyring.Key) {
@@ -226,7 +226,7 @@ func rotated(grace time.Duration) func(*keyring.Key) {
 	}
 }
 
-func text(err error) string {
+func errorText(err error) string {
 	if err == nil {
 		return ""
 	}
@@ -240,7 +240,7 @@ func wantRefusal(t *testing.T, err error, kind fault.Kind, text string) {
 	}
 }
 
-func TestAKeyIsForItsCallsAlone(t *testing.T) {
+func TestKeyScopeRestrictsCalls(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change func(*keyMesh, *service.Call)
@@ -273,7 +273,7 @@ func TestAKeyIsForItsCallsAlone(t *testing.T) {
 	}
 }
 
-func TestARevokedServiceIsRefused(t *testing.T) {
+func TestRevokedServiceIsRefused(t *testing.T) {
 	t.Parallel()
 	m := newKeyMesh(t)
 	for name, tc := range map[string]struct {
@@ -308,7 +308,7 @@ func TestARevokedServiceIsRefused(t *testing.T) {
 	}
 }
 
-func TestAMeshThatWasRestoredServesNoServiceYet(t *testing.T) {
+func TestRestoredMeshRefusesServicesWhileAwaitingConfirmation(t *testing.T) {
 	t.Parallel()
 	m := newKeyMesh(t)
 	m.records.Restoration = &keyring.Restoration{Phase: keyring.RestorationAwaiting}
@@ -317,7 +317,7 @@ func TestAMeshThatWasRestoredServesNoServiceYet(t *testing.T) {
 }
 
 // signRawToken signs a token with an arbitrary header and claims.
-func part(key keyring.ProvisioningSecret, header, claims string) string {
+func signRawToken(key keyring.ProvisioningSecret, header, claims string) string {
 	e := base64.RawURLEncoding.EncodeToString
 	signed := e([]byte(header)) + "." + e([]byte(claims))
 	return signed + "." + e(ed25519.Sign(key.PrivateKey(), []byte(signed)))
@@ -329,7 +329,7 @@ func TestForgedTokensAreRefused(t *testing.T) {
 	good := m.token(m.key, now, time.Hour)
 	header := `{"alg":"EdDSA","kid":"` + m.key.ID() + `","typ":"iapmesh-service+jwt"}`
 	claims := `{"aud":"https://shop.example.com","iat":1795435200,"exp":1795438800}`
-	if _, err := m.verify(m.view(nil), now, m.call(), part(m.key, header, claims)); err != nil {
+	if _, err := m.verify(m.view(nil), now, m.call(), signRawToken(m.key, header, claims)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -338,24 +338,24 @@ func TestForgedTokensAreRefused(t *testing.T) {
 		"nothing":                 {"", unsigned},
 		"a key that nobody knows": {m.token(secret(t, 3), now, time.Hour), unsigned},
 		"a key for nodes":         {m.token(m.nodeKey, now, time.Hour), unsigned},
-		"another key's signature": {part(secret(t, 3), header, claims), unsigned},
+		"another key's signature": {signRawToken(secret(t, 3), header, claims), unsigned},
 		"cut off":                 {good[:len(good)-1], unsigned},
 		"a fourth part":           {good + ".", unsigned},
 		"another spelling":        {good + "=", unsigned},
 		"a line end":              {good + "\n", unsigned},
 		"no signature":            {good[:strings.LastIndex(good, ".")+1], unsigned},
-		"another algorithm":       {part(m.key, strings.Replace(header, "EdDSA", "none", 1), claims), unsigned},
-		"a session":               {part(m.key, strings.Replace(header, "service", "session", 1), claims), unsigned},
-		"one more header field":   {part(m.key, strings.Replace(header, "{", `{"crit":"b64",`, 1), claims), unsigned},
-		"a long one":              {part(m.key, header, claims[:len(claims)-1]+`,"x":"`+strings.Repeat("x", 900)+`"}`), unsigned},
-		"no claims":               {part(m.key, header, "[]"), "claims"},
-		"no end":                  {part(m.key, header, strings.Replace(claims, `"exp"`, `"end"`, 1)), "must expire"},
+		"another algorithm":       {signRawToken(m.key, strings.Replace(header, "EdDSA", "none", 1), claims), unsigned},
+		"a session":               {signRawToken(m.key, strings.Replace(header, "service", "session", 1), claims), unsigned},
+		"one more header field":   {signRawToken(m.key, strings.Replace(header, "{", `{"crit":"b64",`, 1), claims), unsigned},
+		"a long one":              {signRawToken(m.key, header, claims[:len(claims)-1]+`,"x":"`+strings.Repeat("x", 900)+`"}`), unsigned},
+		"no claims":               {signRawToken(m.key, header, "[]"), "claims"},
+		"no end":                  {signRawToken(m.key, header, strings.Replace(claims, `"exp"`, `"end"`, 1)), "must expire"},
 		"a life of two years":     {m.token(m.key, now, 2*keyring.MaxKeyTTL), "must expire"},
 		"issued tomorrow":         {m.token(m.key, now.Add(24*time.Hour), time.Hour), "in the future"},
-		"another host":            {part(m.key, header, strings.Replace(claims, "shop", "billing", 1)), "not for https://shop.example.com"},
-		"no host":                 {part(m.key, header, strings.Replace(claims, `"aud"`, `"for"`, 1)), "want https://HOST"},
-		"a name in capitals":      {part(m.key, header, strings.Replace(claims, `"aud"`, `"AUD"`, 1)), "want https://HOST"},
-		"a host twice":            {part(m.key, header, strings.Replace(claims, "{", `{"aud":"https://billing.example.com",`, 1)), "claims"},
+		"another host":            {signRawToken(m.key, header, strings.Replace(claims, "shop", "billing", 1)), "not for https://shop.example.com"},
+		"no host":                 {signRawToken(m.key, header, strings.Replace(claims, `"aud"`, `"for"`, 1)), "want https://HOST"},
+		"a name in capitals":      {signRawToken(m.key, header, strings.Replace(claims, `"aud"`, `"AUD"`, 1)), "want https://HOST"},
+		"a host twice":            {signRawToken(m.key, header, strings.Replace(claims, "{", `{"aud":"https://billing.example.com",`, 1)), "claims"},
 	} {
 		_, err := m.verify(m.view(nil), now, m.call(), tc.token)
 		if !fault.Is(err, fault.Unauthenticated) || !strings.Contains(err.Error(), tc.text) {

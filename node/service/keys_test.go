@@ -14,21 +14,21 @@ import (
 
 // newMeshWithRemoteKeys returns a platform that serves its keys over HTTPS, a mesh with a service that
 // trusts it, and a function that signs tokens of that service.
-func served(t *testing.T) (*platform, *mesh, func(changes map[string]any) string) {
+func newMeshWithRemoteKeys(t *testing.T) (*platform, *mesh, func(changes map[string]any) string) {
 	t.Helper()
 	p := newPlatform(t, "first")
 	issuer := p.serve()
 	m := newMesh(t, "kind: Service\nname: job\ntokens:\n- issuer: "+issuer+"\n  claims: {team: a}\n  ca: |\n      "+
 		p.ca()+"\n")
 	return p, m, func(changes map[string]any) string {
-		claims := with(t, m.clock(), `{"iss": "`+issuer+`", "aud": "https://shop.example.com", "team": "a"}`, changes)
+		claims := claimsAt(t, m.clock(), `{"iss": "`+issuer+`", "aud": "https://shop.example.com", "team": "a"}`, changes)
 		return p.sign(claims)
 	}
 }
 
-func TestKeysAreFetchedForATokenThatFits(t *testing.T) {
+func TestIssuerKeysAreFetchedOnlyForMatchingTokens(t *testing.T) {
 	t.Parallel()
-	p, m, token := served(t)
+	p, m, token := newMeshWithRemoteKeys(t)
 	v := m.verifier()
 	verify := func(what, token string, ok bool, fetches int64) {
 		t.Helper()
@@ -52,9 +52,9 @@ func TestKeysAreFetchedForATokenThatFits(t *testing.T) {
 }
 
 // The withdrawn key may have been stolen, so even a token that is already in the cache must be refused.
-func TestAKeyThatThePlatformHasWithdrawnDoesNotCount(t *testing.T) {
+func TestTokenSignedWithWithdrawnKeyIsRefused(t *testing.T) {
 	t.Parallel()
-	p, m, token := served(t)
+	p, m, token := newMeshWithRemoteKeys(t)
 	v, known := m.verifier(), token(nil)
 	if _, err := m.verify(v, host, known); err != nil {
 		t.Fatal(err)
@@ -73,7 +73,7 @@ func TestAKeyThatThePlatformHasWithdrawnDoesNotCount(t *testing.T) {
 
 func TestCheckSaysWhyKeysCannotBeFetched(t *testing.T) {
 	t.Parallel()
-	p, m, _ := served(t)
+	p, m, _ := newMeshWithRemoteKeys(t)
 	s := m.config.Services["job"]
 	if got := service.Check(t.Context(), s); got != nil {
 		t.Errorf("Check while the platform is up = %q, want no warning", got)
@@ -85,9 +85,9 @@ func TestCheckSaysWhyKeysCannotBeFetched(t *testing.T) {
 	}
 }
 
-func TestKeysCountForADayWhileThePlatformIsDown(t *testing.T) {
+func TestCachedKeysStayValidForDayWhilePlatformIsDown(t *testing.T) {
 	t.Parallel()
-	p, m, token := served(t)
+	p, m, token := newMeshWithRemoteKeys(t)
 	p.down.Store(true)
 	v := m.verifier()
 	if _, err := m.verify(v, host, token(nil)); !fault.Is(err, fault.Unavailable) {
@@ -114,7 +114,7 @@ func TestKeysCountForADayWhileThePlatformIsDown(t *testing.T) {
 
 func TestKeysAreFetchedBeforeTheFirstToken(t *testing.T) {
 	t.Parallel()
-	p, m, token := served(t)
+	p, m, token := newMeshWithRemoteKeys(t)
 	v := m.verifier()
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error)
@@ -131,10 +131,10 @@ func TestKeysAreFetchedBeforeTheFirstToken(t *testing.T) {
 	}
 }
 
-func TestAnOpenCallEndsWhenTheServiceMayNotGoOn(t *testing.T) {
+func TestOpenCallEndsWhenServiceLosesAccess(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
-	yaml := strings.Replace(deploy("keys: '"+p.keys()+"'"), "name: deploy", "name: deploy\ngroups: [ci]", 1)
+	yaml := strings.Replace(deployServiceYAML("keys: '"+p.keys()+"'"), "name: deploy", "name: deploy\ngroups: [ci]", 1)
 	for name, tc := range map[string]struct {
 		change func(m *mesh)
 		want   string // part of the expected error; empty if the call continues
@@ -157,7 +157,7 @@ func TestAnOpenCallEndsWhenTheServiceMayNotGoOn(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			m := newMesh(t, yaml)
-			v, token := m.verifier(), p.sign(with(t, m.now, gitHub, nil))
+			v, token := m.verifier(), p.sign(claimsAt(t, m.now, gitHub, nil))
 			s, err := m.verify(v, host, token)
 			if err != nil {
 				t.Fatal(err)
@@ -182,11 +182,11 @@ func TestAnOpenCallEndsWhenTheServiceMayNotGoOn(t *testing.T) {
 func (m *mesh) revoke(subject string, at time.Time, block bool) {
 	m.records.Revocations[keyring.RevokeSubject][subject] = &keyring.Revocation{Kind: keyring.RevokeSubject,
 		Value: subject, At: at, Block: block}
-	m.show()
+	m.publishView()
 }
 
 // Several Kubernetes clusters can have the same issuer. Only the signing key distinguishes them.
-func TestTwoPlatformsWithOneIssuer(t *testing.T) {
+func TestPlatformsWithSameIssuerAreDistinguishedByKey(t *testing.T) {
 	t.Parallel()
 	east, west, third := newPlatform(t, "key"), newPlatform(t, "key"), newPlatform(t, "key")
 	of := func(name string, p *platform) string {
@@ -196,19 +196,19 @@ func TestTwoPlatformsWithOneIssuer(t *testing.T) {
 	m := newMesh(t, of("east", east)+of("west", west))
 
 	for name, p := range map[string]*platform{"east": east, "west": west} {
-		s, err := m.verify(m.verifier(), host, p.sign(with(t, m.now, kubernetes, nil)))
+		s, err := m.verify(m.verifier(), host, p.sign(claimsAt(t, m.now, kubernetes, nil)))
 		if err != nil || s.Identity.Subject != "service/"+name {
 			t.Errorf("token of cluster %s: session %+v, error %v; want the service of the same name", name, s, err)
 		}
 	}
 
-	if _, err := m.verify(m.verifier(), host, third.sign(with(t, m.now, kubernetes, nil))); err == nil ||
+	if _, err := m.verify(m.verifier(), host, third.sign(claimsAt(t, m.now, kubernetes, nil))); err == nil ||
 		errors.Is(err, service.ErrNotOurs) {
 		t.Errorf("token of a third cluster: got error %v, want a refusal other than ErrNotOurs", err)
 	}
 }
 
-func TestATokenIsNoOtherServiceWhileItsKeysCannotBeFetched(t *testing.T) {
+func TestTokenDoesNotFallBackToBroaderServiceWithoutKeys(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	issuer := p.serve()
@@ -217,13 +217,13 @@ func TestATokenIsNoOtherServiceWhileItsKeysCannotBeFetched(t *testing.T) {
 		p.ca()+"\n")
 	const claims = `{"aud": "https://shop.example.com", "team": "a"}`
 	v := m.verifier()
-	fork := p.sign(with(t, m.now, claims, map[string]any{"iss": issuer, "fork": true}))
+	fork := p.sign(claimsAt(t, m.now, claims, map[string]any{"iss": issuer, "fork": true}))
 
 	p.down.Store(true)
 	if s, err := m.verify(v, host, fork); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("fork token while the keys cannot be fetched: session %+v, error %v; want Unavailable", s, err)
 	}
-	if _, err := m.verify(v, host, p.sign(with(t, m.now, claims, map[string]any{"iss": issuer}))); err != nil {
+	if _, err := m.verify(v, host, p.sign(claimsAt(t, m.now, claims, map[string]any{"iss": issuer}))); err != nil {
 		t.Errorf("token of the service with inline keys: got error %v, want none", err)
 	}
 
@@ -234,14 +234,14 @@ func TestATokenIsNoOtherServiceWhileItsKeysCannotBeFetched(t *testing.T) {
 	}
 }
 
-func TestTheServiceWithTheMostClaimsCounts(t *testing.T) {
+func TestServiceWithMostMatchingClaimsWins(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	of := func(name, claims string) string {
 		return "kind: Service\nname: " + name + "\ntokens:\n- issuer: https://token.actions.githubusercontent.com\n" +
 			"  claims: {repository: octo-org/octo-repo" + claims + "}\n  keys: '" + p.keys() + "'\n---\n"
 	}
-	token := p.sign(with(t, time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC), gitHub, nil))
+	token := p.sign(claimsAt(t, time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC), gitHub, nil))
 
 	m := newMesh(t, of("all", "")+of("main", ", ref: refs/heads/main")+of("other", ", ref: refs/heads/x, actor: octocat"))
 	if s, err := m.verify(m.verifier(), host, token); err != nil || s.Identity.Subject != "service/main" {

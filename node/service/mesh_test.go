@@ -130,7 +130,7 @@ func signWith(t testing.TB, a jose.SignatureAlgorithm, key any, typ, claims stri
 
 // claimsAt returns the JSON claims with iat, nbf and exp set so that they are valid at now, and with
 // changes applied. A nil value in changes removes the claim.
-func with(t testing.TB, now time.Time, claims string, changes map[string]any) string {
+func claimsAt(t testing.TB, now time.Time, claims string, changes map[string]any) string {
 	t.Helper()
 	all := map[string]any{}
 	if err := json.Unmarshal([]byte(claims), &all); err != nil {
@@ -184,11 +184,11 @@ func (m *mesh) apply(yaml string) {
 		m.t.Fatal(err)
 	}
 	m.config = config
-	m.show()
+	m.publishView()
 }
 
 // publishView builds a new view from the current records and configuration.
-func (m *mesh) show() {
+func (m *mesh) publishView() {
 	at := revision.Revision{Epoch: 1, Index: 10}
 	m.view = &state.View{Revision: at, Keyring: keyring.NewSnapshot(at, m.records), Config: m.config}
 }

@@ -43,7 +43,7 @@ const kubernetes = `{"aud": ["https://shop.example.com"], "iss": "https://kubern
 "serviceaccount": {"name": "my-serviceaccount", "uid": "14ee3fa4-a7e2-420f-9f9a-dbc4507c3798"}},
 "sub": "system:serviceaccount:my-namespace:my-serviceaccount"}`
 
-func TestTokensOfPlatforms(t *testing.T) {
+func TestPlatformTokensMatchServiceClaims(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		claims, issuer string
@@ -84,7 +84,7 @@ func TestTokensOfPlatforms(t *testing.T) {
 			m := newMesh(t, "kind: Service\nname: deploy\ngroups: [ci, all]\ntokens:\n- issuer: "+tc.issuer+
 				"\n  claims: "+tc.conditions+"\n  keys: '"+p.keys()+"'\n")
 			v := m.verifier()
-			token := p.sign(with(t, m.now, tc.claims, nil))
+			token := p.sign(claimsAt(t, m.now, tc.claims, nil))
 
 			for range 2 { // the second result comes from the cache
 				s, err := m.verify(v, host, token)

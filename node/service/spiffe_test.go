@@ -90,7 +90,7 @@ func invoicer(d *trustDomain, id string) string {
 	return "kind: Service\nname: invoicer\ntokens:\n- spiffe: " + id + "\n  keys: '" + d.bundle() + "'\n"
 }
 
-func TestJWTSVIDs(t *testing.T) {
+func TestJWTSVIDMustMatchServiceIDAndTrustDomain(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC)
 	d, other := newTrustDomain(t, "example.com", now), newTrustDomain(t, "example.org", now)
@@ -122,7 +122,7 @@ func TestJWTSVIDs(t *testing.T) {
 // svidClaims returns the claims that SPIRE puts into a JWT-SVID.
 func svidClaims(t testing.TB, now time.Time, id string) string {
 	t.Helper()
-	return with(t, now, `{"aud": ["https://shop.example.com"], "sub": "`+id+`"}`, map[string]any{"nbf": nil})
+	return claimsAt(t, now, `{"aud": ["https://shop.example.com"], "sub": "`+id+`"}`, map[string]any{"nbf": nil})
 }
 
 // handshake connects a TLS client to a server. It returns the server's connection state, and the
@@ -171,7 +171,7 @@ func handshake(t *testing.T, server, client *tls.Config) (state tls.ConnectionSt
 	return <-served, asked
 }
 
-func TestX509SVIDs(t *testing.T) {
+func TestX509SVIDAuthenticatesService(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, "")
 	const id = "spiffe://example.com/invoicer"
@@ -185,8 +185,8 @@ func TestX509SVIDs(t *testing.T) {
 	}
 
 	for name, tc := range map[string]struct {
-		shown *tls.Certificate
-		want  string // part of the expected error; empty if the service is authenticated
+		clientCert *tls.Certificate
+		want       string // part of the expected error; empty if the service is authenticated
 	}{
 		"its own":             {d.svid(id, m.now, time.Hour), ""},
 		"of another service":  {d.svid(id+"s", m.now, time.Hour), "fits no service"},
@@ -200,7 +200,7 @@ func TestX509SVIDs(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c, err := x509.ParseCertificate(tc.shown.Certificate[0])
+			c, err := x509.ParseCertificate(tc.clientCert.Certificate[0])
 			if err != nil {
 				t.Fatal(err)
 			}

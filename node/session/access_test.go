@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestAnAccessTokenOpensOneRouteAndIsNoSession(t *testing.T) {
+func TestMCPAccessTokenIsValidOnlyOnItsRoute(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	m.apply(settingsYAML + strings.ReplaceAll(routesYAML, "allow:", "mcp: {}\nallow:"))

@@ -18,7 +18,7 @@ type browser struct {
 	values map[string]string
 }
 
-func (b *browser) take(t *testing.T, w *httptest.ResponseRecorder) {
+func (b *browser) storeCookies(t *testing.T, w *httptest.ResponseRecorder) {
 	t.Helper()
 	if b.values == nil {
 		b.values = map[string]string{}
@@ -54,7 +54,7 @@ func (b *browser) request() *http.Request {
 	return r
 }
 
-func TestACookieOfAnySizeComesBack(t *testing.T) {
+func TestCookieRoundTripsTokensOfAnySize(t *testing.T) {
 	t.Parallel()
 	var b browser
 	// All sizes use the same browser, so the extra cookies of longer tokens are still present.
@@ -62,7 +62,7 @@ func TestACookieOfAnySizeComesBack(t *testing.T) {
 		token := strings.Repeat("abcdefghi.", size/10+1)[:size]
 		w := httptest.NewRecorder()
 		session.WriteCookie(w, token, time.Hour)
-		b.take(t, w)
+		b.storeCookies(t, w)
 		if got := session.ReadCookie(b.request()); got != token {
 			t.Errorf("wrote a token of %d bytes and read back %d bytes, want the same token", size, len(got))
 		}
@@ -70,13 +70,13 @@ func TestACookieOfAnySizeComesBack(t *testing.T) {
 
 	w := httptest.NewRecorder()
 	session.ClearCookie(w, b.request())
-	b.take(t, w)
+	b.storeCookies(t, w)
 	if len(b.values) != 0 || session.ReadCookie(b.request()) != "" {
 		t.Errorf("cookies left after ClearCookie = %d, want 0", len(b.values))
 	}
 }
 
-func TestCookiesThatAreNotRead(t *testing.T) {
+func TestReadCookieIgnoresMalformedOrAmbiguousCookies(t *testing.T) {
 	t.Parallel()
 	const name = "__Host-iapmesh_session"
 	for what, lines := range map[string][]string{

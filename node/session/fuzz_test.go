@@ -31,7 +31,7 @@ func FuzzVerify(f *testing.F) {
 	for _, seed := range []string{
 		"", ".", "..", "...", good, ticket, good[:len(good)-1], good + ".", strings.ReplaceAll(good, ".", ".."),
 		"e30.e30.e30",
-		p.by(f, m.private["eu"]), p.by(f, m.private["bill"]),
+		p.signWithKey(f, m.private["eu"]), p.signWithKey(f, m.private["bill"]),
 	} {
 		f.Add(seed)
 	}

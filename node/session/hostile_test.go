@@ -49,16 +49,16 @@ func encode(t testing.TB, v any) string {
 }
 
 // signWithKey signs the header and claims with an Ed25519 key, without validating them.
-func (p parts) by(t testing.TB, private ed25519.PrivateKey) string {
+func (p parts) signWithKey(t testing.TB, private ed25519.PrivateKey) string {
 	t.Helper()
 	input := encode(t, p.header) + "." + encode(t, p.claims)
 	return input + "." + base64.RawURLEncoding.EncodeToString(ed25519.Sign(private, []byte(input)))
 }
 
 // Each token is validly signed with a key of the mesh, but has one invalid header field or claim.
-func TestWhatIsSignedButWrongIsRefused(t *testing.T) {
+func TestSignedTokenWithInvalidFieldIsRefused(t *testing.T) {
 	t.Parallel()
-	for name, bend := range map[string]func(m *mesh, p parts){
+	for name, modify := range map[string]func(m *mesh, p parts){
 		"issuer":                  func(_ *mesh, p parts) { p.claims["iss"] = "https://mesh.example.com/" },
 		"no issuer":               func(_ *mesh, p parts) { delete(p.claims, "iss") },
 		"audience":                func(_ *mesh, p parts) { p.claims["aud"] = "billing.example.com" },
@@ -112,12 +112,12 @@ func TestWhatIsSignedButWrongIsRefused(t *testing.T) {
 			m := newMesh(t)
 			v := m.verifier()
 			p := m.parts()
-			if _, err := v.Verify(m.view, m.route("billing"), p.by(t, m.private["eu"])); err != nil {
+			if _, err := v.Verify(m.view, m.route("billing"), p.signWithKey(t, m.private["eu"])); err != nil {
 				t.Fatalf("Verify of the unmodified token: %v", err)
 			}
 
-			bend(m, p)
-			_, err := v.Verify(m.view, m.route("billing"), p.by(t, m.private["eu"]))
+			modify(m, p)
+			_, err := v.Verify(m.view, m.route("billing"), p.signWithKey(t, m.private["eu"]))
 			if !errors.Is(err, session.ErrInvalid) || !fault.Is(err, fault.Unauthenticated) {
 				t.Errorf("Verify of the modified token: got error %v, want ErrInvalid of kind Unauthenticated", err)
 			}
@@ -125,7 +125,7 @@ func TestWhatIsSignedButWrongIsRefused(t *testing.T) {
 	}
 }
 
-func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
+func TestMalformedOrWronglySignedTokenIsRefused(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	good, _ := m.signIn("eu")
@@ -186,9 +186,9 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 		"four parts":          good + ".",
 		"no signature":        good[:cut+1],
 		"JSON form":           `{"protected":"` + good + `"}`,
-		"stranger's key":      p.by(t, stranger),
+		"stranger's key":      p.signWithKey(t, stranger),
 		"alg none, unsigned":  encode(t, none.header) + "." + encode(t, none.claims) + ".",
-		"alg none, signed":    none.by(t, m.private["eu"]),
+		"alg none, signed":    none.signWithKey(t, m.private["eu"]),
 		"HS256 by public key": input + "." + base64.RawURLEncoding.EncodeToString(mac.Sum(nil)),
 		"RS256":               foreign(jose.RS256, rsaKey),
 		"ES256":               foreign(jose.ES256, ecKey),
@@ -214,7 +214,7 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 }
 
 // Changing any byte must invalidate a token, even if its signature is already in the cache.
-func TestATamperedTokenIsRefused(t *testing.T) {
+func TestTamperedTokenIsRefused(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	good, _ := m.signIn("eu")
@@ -235,7 +235,7 @@ func TestATamperedTokenIsRefused(t *testing.T) {
 }
 
 // The test tries every pair of a token's purpose and a use.
-func TestATokenOfOnePurposeIsRefusedForEveryOther(t *testing.T) {
+func TestTokenIsValidOnlyForItsOwnPurpose(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	route := m.route("billing")
@@ -257,7 +257,7 @@ func TestATokenOfOnePurposeIsRefusedForEveryOther(t *testing.T) {
 	tokens := map[string]string{
 		"session": sessionToken, "hand-off here": sign(session.Handoff(here)),
 		"hand-off there": sign(session.Handoff(there)),
-		"assertion":      assertionLike.by(t, m.private["eu"]),
+		"assertion":      assertionLike.signWithKey(t, m.private["eu"]),
 	}
 
 	v := m.verifier()
@@ -284,7 +284,7 @@ func TestATokenOfOnePurposeIsRefusedForEveryOther(t *testing.T) {
 	}
 }
 
-func TestATicketIsBoundAsASessionIs(t *testing.T) {
+func TestHandoffTicketHasSameRestrictionsAsSession(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	purpose := session.Handoff("billing.example.com")

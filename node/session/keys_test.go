@@ -26,11 +26,11 @@ import (
 // leader is a fake leader that handles key announcements by applying the keyring's rules to the test mesh's
 // records. It also implements session.KeyViews.
 type leader struct {
-	m       *mesh
-	mu      sync.Mutex
-	changed chan struct{}
-	down    error // if set, each announcement fails with this error; guarded by mu
-	asked   int   // guarded by mu
+	m             *mesh
+	mu            sync.Mutex
+	changed       chan struct{}
+	down          error // if set, each announcement fails with this error; guarded by mu
+	announceCalls int   // guarded by mu
 }
 
 func newLeader(m *mesh) *leader { return &leader{m: m, changed: make(chan struct{})} }
@@ -65,7 +65,7 @@ func (l *leader) AnnounceSigningKey(
 ) (revision.Revision, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.asked++
+	l.announceCalls++
 	if l.down != nil {
 		return revision.Revision{}, l.down
 	}
@@ -88,14 +88,14 @@ func (l *leader) AnnounceSigningKey(
 	return l.m.at, nil
 }
 
-func (l *leader) times() int {
+func (l *leader) announceCount() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.asked
+	return l.announceCalls
 }
 
 // kidsInState returns the IDs of eu's session keys that are in state s.
-func (l *leader) of(s keyring.SigningState) []string {
+func (l *leader) kidsInState(s keyring.SigningState) []string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var kids []string
@@ -120,7 +120,7 @@ func (l *leader) promote(kid string) {
 }
 
 // rotationFixture is a mesh in a synctest bubble whose node "eu" runs its session key rotation.
-type rotating struct {
+type rotationFixture struct {
 	log bytes.Buffer // read it only after stop
 	*leader
 	dir  string
@@ -128,14 +128,14 @@ type rotating struct {
 	stop func()
 }
 
-func startRotation(t *testing.T) *rotating {
+func startRotation(t *testing.T) *rotationFixture {
 	m := newMesh(t)
 	m.now = time.Now()
 	for _, k := range m.records.SigningKeys {
 		k.ActiveAt = m.now
 	}
 
-	r := &rotating{leader: newLeader(m), dir: t.TempDir()}
+	r := &rotationFixture{leader: newLeader(m), dir: t.TempDir()}
 	r.open(t)
 	if err := r.keys.Add(m.private["eu"], m.records.SigningKeys[m.kid("eu")].Revision); err != nil {
 		t.Fatal(err)
@@ -144,7 +144,7 @@ func startRotation(t *testing.T) *rotating {
 	return r
 }
 
-func (r *rotating) open(t *testing.T) {
+func (r *rotationFixture) open(t *testing.T) {
 	keys, err := session.OpenKeys(session.KeysConfig{Node: "eu", Dir: r.dir, Sealer: sealer{},
 		Announcer: r.leader, Views: r.leader, Logger: slog.New(slog.NewTextHandler(&r.log, nil))})
 	if err != nil {
@@ -153,7 +153,7 @@ func (r *rotating) open(t *testing.T) {
 	r.keys = keys
 }
 
-func (r *rotating) start(t *testing.T) {
+func (r *rotationFixture) start(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	wg.Go(func() {
@@ -166,7 +166,7 @@ func (r *rotating) start(t *testing.T) {
 }
 
 // signingKID returns the ID of the key that currently signs new sessions.
-func (r *rotating) signs(t *testing.T) string {
+func (r *rotationFixture) signingKID(t *testing.T) string {
 	t.Helper()
 	_, s, err := session.NewMinter(r.keys, nil).Mint(r.Load(), session.Grant{Identity: ana()})
 	if err != nil {
@@ -175,7 +175,7 @@ func (r *rotating) signs(t *testing.T) string {
 	return s.KID
 }
 
-func (r *rotating) onDisk(t *testing.T) []string {
+func (r *rotationFixture) onDisk(t *testing.T) []string {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(r.dir, "*"))
 	if err != nil {
@@ -189,33 +189,33 @@ func (r *rotating) onDisk(t *testing.T) []string {
 
 // A new key is announced and then activated, while the old key only verifies and then retires. The node
 // must be able to sign at all times, and no old private key may remain on disk.
-func TestARotation(t *testing.T) {
+func TestSessionKeyRotationLifecycle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
-		first := r.signs(t)
+		first := r.signingKID(t)
 
 		time.Sleep(24*time.Hour*9/10 - time.Second)
-		if got := r.of(keyring.SigningAnnounced); len(got) != 0 {
+		if got := r.kidsInState(keyring.SigningAnnounced); len(got) != 0 {
 			t.Fatalf("keys announced before 90%% of the rotation period = %v, want none", got)
 		}
 
 		time.Sleep(24 * time.Hour / 10)
 		synctest.Wait()
-		next := r.of(keyring.SigningAnnounced)
-		if len(next) != 1 || r.signs(t) != first {
+		next := r.kidsInState(keyring.SigningAnnounced)
+		if len(next) != 1 || r.signingKID(t) != first {
 			t.Fatalf("announced keys %v, signing key %s; want one announced key, and the first key still signing",
-				next, r.signs(t))
+				next, r.signingKID(t))
 		}
 
 		time.Sleep(time.Hour)
-		if r.times() != 1 {
-			t.Errorf("announcements = %d, want 1 while the key awaits promotion", r.times())
+		if r.announceCount() != 1 {
+			t.Errorf("announcements = %d, want 1 while the key awaits promotion", r.announceCount())
 		}
 
 		r.promote(next[0])
 		synctest.Wait()
-		if got := r.signs(t); got != next[0] {
+		if got := r.signingKID(t); got != next[0] {
 			t.Errorf("signing key after the promotion = %s, want %s", got, next[0])
 		}
 
@@ -231,16 +231,16 @@ func TestARotation(t *testing.T) {
 	})
 }
 
-func TestWhatAsksForASuccessor(t *testing.T) {
-	for name, change := range map[string]func(r *rotating, k *keyring.SigningKey){
-		"an operator's rotation": func(_ *rotating, k *keyring.SigningKey) { k.RotateRequested = true },
-		"a revoked key":          func(_ *rotating, k *keyring.SigningKey) { k.State = keyring.SigningRevoked },
+func TestRotationRequestOrRevocationTriggersNewKey(t *testing.T) {
+	for name, change := range map[string]func(r *rotationFixture, k *keyring.SigningKey){
+		"an operator's rotation": func(_ *rotationFixture, k *keyring.SigningKey) { k.RotateRequested = true },
+		"a revoked key":          func(_ *rotationFixture, k *keyring.SigningKey) { k.State = keyring.SigningRevoked },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := startRotation(t)
 				defer func() { r.stop() }()
-				first := r.signs(t)
+				first := r.signingKID(t)
 
 				r.commit(func(c *keyring.Contents) {
 					k := *c.SigningKeys[first]
@@ -249,32 +249,32 @@ func TestWhatAsksForASuccessor(t *testing.T) {
 				})
 				synctest.Wait()
 
-				if got := append(r.of(keyring.SigningAnnounced), r.of(keyring.SigningActive)...); r.times() != 1 {
-					t.Errorf("announcements = %d, want 1; announced and active keys: %v", r.times(), got)
+				if got := append(r.kidsInState(keyring.SigningAnnounced), r.kidsInState(keyring.SigningActive)...); r.announceCount() != 1 {
+					t.Errorf("announcements = %d, want 1; announced and active keys: %v", r.announceCount(), got)
 				}
-				r.signs(t) // the successor of a revoked key signs immediately
+				r.signingKID(t) // the successor of a revoked key signs immediately
 			})
 		})
 	}
 }
 
 // The node retries with the same key, even after a restart.
-func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
+func TestKeyAnnouncementIsRetriedWhileLeaderIsDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
-		first := r.signs(t)
+		first := r.signingKID(t)
 
 		r.mu.Lock()
 		r.down = errors.New("no leader")
 		r.mu.Unlock()
-		for r.times() == 0 {
+		for r.announceCount() == 0 {
 			time.Sleep(time.Minute)
 		}
 
 		time.Sleep(10 * time.Minute)
 		files := r.onDisk(t)
-		if n := r.times(); len(files) != 2 || n < 5 || n > 60 {
+		if n := r.announceCount(); len(files) != 2 || n < 5 || n > 60 {
 			t.Fatalf("files on disk %v, %d announcements in ten minutes; want 2 files and 5 to 60 announcements", files, n)
 		}
 
@@ -290,11 +290,11 @@ func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
 		r.mu.Unlock()
 		r.start(t)
 
-		next := r.of(keyring.SigningAnnounced)
+		next := r.kidsInState(keyring.SigningAnnounced)
 		if len(next) != 1 || len(r.onDisk(t)) != 2 || !bytes.Contains([]byte(files[0]+files[1]), []byte(next[0])) {
 			t.Errorf("keys announced after the restart = %v, want exactly the pending key from the files %v", next, files)
 		}
-		if r.signs(t) != first {
+		if r.signingKID(t) != first {
 			t.Error("the node signs with a key that is only announced, want the first key")
 		}
 	})
@@ -302,23 +302,23 @@ func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
 
 // If the state is restored from before the key existed, the node deletes the private key and announces a
 // new one.
-func TestAKeyThatTheStateForgot(t *testing.T) {
+func TestKeyMissingFromStateIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
-		first := r.signs(t)
+		first := r.signingKID(t)
 
 		r.commit(func(c *keyring.Contents) { delete(c.SigningKeys, first) })
 		synctest.Wait()
 
-		active := r.of(keyring.SigningActive)
-		if len(active) != 1 || active[0] == first || r.signs(t) != active[0] || len(r.onDisk(t)) != 1 {
+		active := r.kidsInState(keyring.SigningActive)
+		if len(active) != 1 || active[0] == first || r.signingKID(t) != active[0] || len(r.onDisk(t)) != 1 {
 			t.Errorf("active keys %v, files on disk %v; want one new key that signs, and only its file", active, r.onDisk(t))
 		}
 	})
 }
 
-func TestPrivateHalvesOnDisk(t *testing.T) {
+func TestPrivateKeysAreSealedOnDisk(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	dir := filepath.Join(t.TempDir(), "session-keys")
@@ -381,7 +381,7 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 	}
 }
 
-func TestANewerKeyFileIsNotCalledDamaged(t *testing.T) {
+func TestKeyFileFromNewerVersionIsNotReportedAsDamaged(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	sealed, err := sealer{}.Seal([]byte(`{"version":2,"seed":{}}`), []byte("iapmesh/session-key/v1/eu/k"))
@@ -398,7 +398,7 @@ func TestANewerKeyFileIsNotCalledDamaged(t *testing.T) {
 	}
 }
 
-func TestOnlyAProxyAsksForKeys(t *testing.T) {
+func TestQuarantinedNodeAnnouncesNoKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
@@ -411,8 +411,8 @@ func TestOnlyAProxyAsksForKeys(t *testing.T) {
 		})
 
 		time.Sleep(48 * time.Hour)
-		if r.times() != 0 {
-			t.Errorf("announcements by a quarantined node = %d, want 0", r.times())
+		if r.announceCount() != 0 {
+			t.Errorf("announcements by a quarantined node = %d, want 0", r.announceCount())
 		}
 	})
 }

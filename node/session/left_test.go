@@ -12,7 +12,7 @@ import (
 
 // A node that has left cannot sign valid tokens, even if it kept its key. Tokens from before it left stay
 // valid until they expire, allowing for clock skew.
-func TestANodeThatLeftSignsNoMore(t *testing.T) {
+func TestTokensSignedAfterNodeLeftAreRefused(t *testing.T) {
 	t.Parallel()
 	depart := func(m *mesh, after time.Duration) { // after is relative to the token's issue time
 		m.editNode("eu", func(n *keyring.Node) { n.State, n.StateSince = keyring.NodeLeft, m.now.Add(after) })

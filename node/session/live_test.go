@@ -24,7 +24,7 @@ var errDenied = fault.New(fault.Denied, "no longer in the group")
 
 // A node that learns of its own removal gets a new view with an unchanged revision. A request that the
 // earlier view allowed must still be canceled.
-func TestNothingSlipsThroughBetweenTwoViewsOfOneRevision(t *testing.T) {
+func TestRegisterRechecksNewViewWithSameRevision(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	live := session.NewLive(session.LiveConfig{Node: "bill", Now: m.clock})
@@ -32,9 +32,9 @@ func TestNothingSlipsThroughBetweenTwoViewsOfOneRevision(t *testing.T) {
 	before := m.view
 
 	m.editNode("bill", func(n *keyring.Node) { n.State = keyring.NodeQuarantined })
-	told := *m.view
-	told.Revision = before.Revision
-	live.Recheck(&told)
+	sameRevision := *m.view
+	sameRevision.Revision = before.Revision
+	live.Recheck(&sameRevision)
 
 	ctx, release := live.Register(t.Context(),
 		session.Entry{View: before, Session: s, Route: m.route("billing")})
@@ -44,7 +44,7 @@ func TestNothingSlipsThroughBetweenTwoViewsOfOneRevision(t *testing.T) {
 	}
 }
 
-func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
+func TestRecheckCancelsRequestsThatLostAccess(t *testing.T) {
 	t.Parallel()
 	deny := func(*state.View) error { return errDenied }
 	for name, tc := range map[string]struct {
@@ -59,12 +59,12 @@ func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
 			m.revoke(keyring.RevokeSubject,
 				s.Identity.Subject, false)
 		}, session.ErrRevoked},
-		"minting node out": {nil, func(m *mesh, _ *session.Session) { m.nodeState(keyring.NodeQuarantined) },
+		"minting node out": {nil, func(m *mesh, _ *session.Session) { m.setEUNodeState(keyring.NodeQuarantined) },
 			session.ErrRevoked},
 		"minting node left": {nil, func(m *mesh, _ *session.Session) {
-			m.nodeState(keyring.NodeLeft)
+			m.setEUNodeState(keyring.NodeLeft)
 		}, nil},
-		"signing key revoked": {nil, func(m *mesh, _ *session.Session) { m.keyState(keyring.SigningRevoked) },
+		"signing key revoked": {nil, func(m *mesh, _ *session.Session) { m.setEUKeyState(keyring.SigningRevoked) },
 			session.ErrRevoked},
 		"this node out": {nil, func(m *mesh, _ *session.Session) {
 			m.editNode("bill", func(n *keyring.Node) { n.State = keyring.NodeQuarantined })
@@ -116,7 +116,7 @@ func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
 }
 
 // A recheck with an older view must not cancel a request that a newer view allowed.
-func TestAnOlderViewEndsNothingOfANewerOne(t *testing.T) {
+func TestRecheckWithOlderViewKeepsNewerRequest(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	old := m.view
@@ -136,7 +136,7 @@ func TestAnOlderViewEndsNothingOfANewerOne(t *testing.T) {
 
 // A new view arrives during the re-evaluation that runs every minute, as when a membership is extended at
 // the last moment.
-func TestARefusalByAReplacedViewIsDecidedAgain(t *testing.T) {
+func TestDenialFromReplacedViewIsReevaluated(t *testing.T) {
 	t.Parallel()
 	for name, want := range map[string]error{"the new view allows": nil, "it refuses, too": errDenied} {
 		t.Run(name, func(t *testing.T) {
@@ -170,7 +170,7 @@ func TestARefusalByAReplacedViewIsDecidedAgain(t *testing.T) {
 	}
 }
 
-func TestStatsCountWhatIsOpen(t *testing.T) {
+func TestStatsCountOpenSessionsRequestsAndStreams(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	live := session.NewLive(session.LiveConfig{Now: m.clock})
@@ -202,7 +202,7 @@ func TestStatsCountWhatIsOpen(t *testing.T) {
 	}
 }
 
-func TestTimeEndsWhatViewsDoNot(t *testing.T) {
+func TestTimeConditionsAndExpiryCancelOpenRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
 		m.now = time.Now()
@@ -251,7 +251,7 @@ func TestTimeEndsWhatViewsDoNot(t *testing.T) {
 }
 
 // However Register and Recheck interleave, no request may survive the view that revokes its session.
-func TestNothingSlipsThrough(t *testing.T) {
+func TestConcurrentRegisterNeverMissesRevocation(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	_, s := m.signIn("eu")
@@ -287,7 +287,7 @@ func TestNothingSlipsThrough(t *testing.T) {
 	}
 }
 
-func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
+func TestHoldsErrorTakesPrecedenceOverDecideError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
 		_, s, err := session.NewMinter(m.keys["eu"], time.Now).Mint(m.view,
@@ -326,7 +326,7 @@ func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
 
 // A WebSocket that stays open all day outlives its tokens. It is re-evaluated with each new token, and ends
 // when the sign-in expires.
-func TestAStreamContinuesWithTheNextToken(t *testing.T) {
+func TestStreamSurvivesTokenRenewalsUntilSignInExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
 		minter := session.NewMinter(m.keys["eu"], time.Now)
@@ -377,7 +377,7 @@ func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 	})
 }
 
-func TestARequestOfTheLastMomentWaitsForItsRenewal(t *testing.T) {
+func TestRequestAtTokenExpiryWaitsForRenewal(t *testing.T) {
 	for name, c := range map[string]struct{ stream, renewed, lasts bool }{
 		"renewed": {false, true, true}, "not renewed": {false, false, false}, "a stream": {true, true, false},
 	} {

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestLiveSessionsAreCountedByWhoMintedThem(t *testing.T) {
+func TestLiveSessionsAreCountedByMintingNode(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	live := session.NewLive(session.LiveConfig{Node: "bill", Now: m.clock})

@@ -19,7 +19,7 @@ import (
 )
 
 // The expected header and claims are those that docs/protocols.md specifies for a session token.
-func TestTokenIsWhatTheProtocolSays(t *testing.T) {
+func TestSessionTokenMatchesProtocolDocumentation(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, _, err := m.minter("eu").Mint(m.view, session.Grant{
@@ -49,7 +49,7 @@ func TestTokenIsWhatTheProtocolSays(t *testing.T) {
 	}
 }
 
-func TestMintRefuses(t *testing.T) {
+func TestMintRefusesInvalidGrantOrState(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change func(m *mesh, g *session.Grant)
@@ -72,9 +72,9 @@ func TestMintRefuses(t *testing.T) {
 		"too many groups": {func(_ *mesh, g *session.Grant) { g.Identity.Groups = groups(1000) }, fault.Invalid,
 			nil},
 		"no settings": {func(m *mesh, _ *session.Grant) { m.apply(zoneYAML) }, fault.Unavailable, nil},
-		"quarantined": {func(m *mesh, _ *session.Grant) { m.nodeState(keyring.NodeQuarantined) },
+		"quarantined": {func(m *mesh, _ *session.Grant) { m.setEUNodeState(keyring.NodeQuarantined) },
 			fault.Unavailable, nil},
-		"key not active": {func(m *mesh, _ *session.Grant) { m.keyState(keyring.SigningVerifyOnly) },
+		"key not active": {func(m *mesh, _ *session.Grant) { m.setEUKeyState(keyring.SigningVerifyOnly) },
 			fault.Unavailable, nil},
 		"key of another": {func(m *mesh, _ *session.Grant) {
 			m.editKey(m.kid("eu"), func(k *keyring.SigningKey) { k.Node = "bill" })
@@ -93,7 +93,7 @@ func TestMintRefuses(t *testing.T) {
 	}
 }
 
-func TestTokenLifeIsTheSettings(t *testing.T) {
+func TestTokenLifetimeFollowsSettings(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	m.apply(settingsYAML + "session: {token: 10m}\n" + strings.TrimPrefix(routesYAML, "\n"))
@@ -103,7 +103,7 @@ func TestTokenLifeIsTheSettings(t *testing.T) {
 	}
 }
 
-func TestTheLargestTokenFits(t *testing.T) {
+func TestTokenWith200GroupsIsAccepted(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	who := ana()

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestAPrivateNodeSignsOnlyForItsOwnHostsAndRoutes(t *testing.T) {
+func TestPrivateProxySignsOnlyForItsOwnHostsAndRoutes(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	m.apply(settingsYAML + routesYAML + `---

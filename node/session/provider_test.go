@@ -19,11 +19,11 @@ oidc: {issuer: https://partner.example.com, client_id: iapmesh}
 
 // A route must refuse users of a provider that it does not list, so that a partner's provider cannot grant
 // access to the staff's applications.
-func TestARouteTakesSessionsOfItsProvidersAlone(t *testing.T) {
+func TestRouteAcceptsOnlySessionsOfItsProviders(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		providers string
-		taken     bool
+		accepted  bool
 	}{
 		"its own":        {"identity_providers: [okta]", true},
 		"one of several": {"identity_providers: [partner, okta]", true},
@@ -48,7 +48,7 @@ func TestARouteTakesSessionsOfItsProvidersAlone(t *testing.T) {
 
 			_, err := verifier.Verify(m.view, m.route("billing"), token)
 			cause := context.Cause(ctx)
-			if tc.taken {
+			if tc.accepted {
 				if err != nil || cause != nil {
 					t.Errorf("Verify error %v, cancellation cause of the open request %v; want neither", err, cause)
 				}

@@ -13,7 +13,7 @@ import (
 
 // A restore permanently invalidates every earlier session, and blocks new sign-ins until an operator
 // confirms it.
-func TestARestorationFencesSessions(t *testing.T) {
+func TestRestoreInvalidatesEarlierSessions(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, before := m.signIn("eu")
@@ -30,7 +30,7 @@ func TestARestorationFencesSessions(t *testing.T) {
 			c.Restoration = &keyring.Restoration{Phase: phase, SessionsFrom: revision.Revision{Epoch: m.at.Epoch + 1}}
 		})
 	}
-	refused := func(when string) {
+	wantOldSessionRefused := func(when string) {
 		t.Helper()
 		for _, v := range []*session.Verifier{verifier, m.verifier()} {
 			if _, err := v.Verify(m.view, m.route("payroll"), token); !errors.Is(err, session.ErrRevoked) {
@@ -47,17 +47,17 @@ func TestARestorationFencesSessions(t *testing.T) {
 	if !errors.Is(context.Cause(open), session.ErrRevoked) {
 		t.Errorf("cancellation cause of the open stream = %v, want ErrRevoked", context.Cause(open))
 	}
-	refused("restoring")
+	wantOldSessionRefused("restoring")
 
 	restore(keyring.RestorationAwaiting)
-	refused("awaiting")
+	wantOldSessionRefused("awaiting")
 	if _, _, err := m.minter("eu").Mint(m.view, session.Grant{Identity: ana()}); !errors.Is(err,
 		session.ErrClosed) || !fault.Is(err, fault.Unavailable) {
 		t.Errorf("Mint while the restore awaits confirmation: got error %v, want ErrClosed of kind Unavailable", err)
 	}
 
 	restore(keyring.RestorationConfirmed)
-	refused("confirmed")
+	wantOldSessionRefused("confirmed")
 	if _, _, err := m.minter("eu").Mint(m.view,
 		session.Grant{Identity: ana(), Minted: before.Minted}); !errors.Is(err, session.ErrRevoked) {
 		t.Errorf("Mint for a sign-in from before the restore: got error %v, want ErrRevoked", err)
@@ -72,5 +72,5 @@ func TestARestorationFencesSessions(t *testing.T) {
 	if _, err := m.verifier().Verify(m.view, m.route("payroll"), fresh); err != nil {
 		t.Errorf("Verify of a session from after the restore: got error %v, want none", err)
 	}
-	refused("in the new epoch")
+	wantOldSessionRefused("in the new epoch")
 }

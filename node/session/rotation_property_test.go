@@ -14,7 +14,7 @@ import (
 
 // For any sequence of rotations, view delays and elapsed time, every node must accept a token from the
 // moment it is minted until it expires. A rotation must never sign a user out or make a request wait.
-func TestARotationNeverRefusesAToken(t *testing.T) {
+func TestKeyRotationNeverInvalidatesToken(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(rt *rapid.T) {
 		m := newMesh(t)
@@ -31,12 +31,12 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 			views[n], verifiers[n] = m.view, m.verifier()
 		}
 
-		known := map[string]time.Time{} // by key ID: when eu learned that the key no longer signs
-		hears := func(n string) {
+		stopSeenAt := map[string]time.Time{} // by key ID: when eu learned that the key no longer signs
+		deliverView := func(n string) {
 			views[n] = m.view
 			for _, k := range m.view.Keyring.SigningKeys {
-				if n == "eu" && k.State == keyring.SigningVerifyOnly && known[k.KID].IsZero() {
-					known[k.KID] = m.now
+				if n == "eu" && k.State == keyring.SigningVerifyOnly && stopSeenAt[k.KID].IsZero() {
+					stopSeenAt[k.KID] = m.now
 				}
 			}
 		}
@@ -63,7 +63,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 			"time passes": func(rt *rapid.T) {
 				m.now = m.now.Add(time.Duration(rapid.IntRange(1, 40).Draw(rt, "minutes")) * time.Minute)
 			},
-			"a view arrives": func(rt *rapid.T) { hears(rapid.SampledFrom(nodes).Draw(rt, "node")) },
+			"a view arrives": func(rt *rapid.T) { deliverView(rapid.SampledFrom(nodes).Draw(rt, "node")) },
 			"sign in": func(rt *rapid.T) {
 				token, s, err := m.minter("eu").Mint(views["eu"], session.Grant{Identity: ana()})
 				if err != nil {
@@ -105,7 +105,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 			},
 			"sweep": func(*rapid.T) {
 				if k := anyKey(keyring.SigningVerifyOnly); k != nil {
-					if swept, over := keyring.SweepSigningKey(*k, known[k.KID], m.now); over {
+					if swept, over := keyring.SweepSigningKey(*k, stopSeenAt[k.KID], m.now); over {
 						write(swept)
 					}
 				}

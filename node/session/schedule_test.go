@@ -13,9 +13,9 @@ import (
 )
 
 // untilAnnouncement returns how long the node takes to announce a key, to the minute.
-func (r *rotating) untilAnnouncement() time.Duration {
+func (r *rotationFixture) untilAnnouncement() time.Duration {
 	began := time.Now()
-	for before := r.times(); r.times() == before; {
+	for before := r.announceCount(); r.announceCount() == before; {
 		time.Sleep(time.Minute)
 		synctest.Wait()
 	}
@@ -46,7 +46,7 @@ func TestRestartKeepsTheRotationTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
-		first := r.signs(t)
+		first := r.signingKID(t)
 		want := r.untilAnnouncement()
 
 		for range 3 {

@@ -22,7 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestASessionMeansTheSameOnEveryNode(t *testing.T) {
+func TestVerifiedSessionEqualsMintedSession(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, minted := m.signIn("eu")
@@ -48,7 +48,7 @@ func TestASessionMeansTheSameOnEveryNode(t *testing.T) {
 
 // Each case changes the view after a valid token was minted. The token is verified both with its signature
 // in the cache and without.
-func TestPermissionIsLookedUpInTheView(t *testing.T) {
+func TestVerifyUsesCurrentView(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change func(m *mesh, s *session.Session)
@@ -73,13 +73,13 @@ func TestPermissionIsLookedUpInTheView(t *testing.T) {
 			m.revoke(keyring.RevokeSubject, "okta/00u2",
 				true)
 		}, nil},
-		"node quarantined": {func(m *mesh, _ *session.Session) { m.nodeState(keyring.NodeQuarantined) },
+		"node quarantined": {func(m *mesh, _ *session.Session) { m.setEUNodeState(keyring.NodeQuarantined) },
 			session.ErrRevoked},
-		"node revoked": {func(m *mesh, _ *session.Session) { m.nodeState(keyring.NodeRevoked) },
+		"node revoked": {func(m *mesh, _ *session.Session) { m.setEUNodeState(keyring.NodeRevoked) },
 			session.ErrRevoked},
-		"node left":            {func(m *mesh, _ *session.Session) { m.nodeState(keyring.NodeLeft) }, nil},
-		"node expired":         {func(m *mesh, _ *session.Session) { m.nodeState(keyring.NodeExpired) }, nil},
-		"node state not known": {func(m *mesh, _ *session.Session) { m.nodeState("") }, session.ErrInvalid},
+		"node left":            {func(m *mesh, _ *session.Session) { m.setEUNodeState(keyring.NodeLeft) }, nil},
+		"node expired":         {func(m *mesh, _ *session.Session) { m.setEUNodeState(keyring.NodeExpired) }, nil},
+		"node state not known": {func(m *mesh, _ *session.Session) { m.setEUNodeState("") }, session.ErrInvalid},
 		"node gone": {func(m *mesh, _ *session.Session) {
 			m.commit(func(c *keyring.Contents) { delete(c.Nodes, "eu") })
 		}, session.ErrInvalid},
@@ -89,11 +89,11 @@ func TestPermissionIsLookedUpInTheView(t *testing.T) {
 		"selector narrowed": {func(m *mesh, _ *session.Session) {
 			m.editNode("eu", func(n *keyring.Node) { n.RouteSelector = "payroll" })
 		}, session.ErrInvalid},
-		"key announced":   {func(m *mesh, _ *session.Session) { m.keyState(keyring.SigningAnnounced) }, nil},
-		"key verify only": {func(m *mesh, _ *session.Session) { m.keyState(keyring.SigningVerifyOnly) }, nil},
-		"key retired": {func(m *mesh, _ *session.Session) { m.keyState(keyring.SigningRetired) },
+		"key announced":   {func(m *mesh, _ *session.Session) { m.setEUKeyState(keyring.SigningAnnounced) }, nil},
+		"key verify only": {func(m *mesh, _ *session.Session) { m.setEUKeyState(keyring.SigningVerifyOnly) }, nil},
+		"key retired": {func(m *mesh, _ *session.Session) { m.setEUKeyState(keyring.SigningRetired) },
 			session.ErrInvalid},
-		"key revoked": {func(m *mesh, _ *session.Session) { m.keyState(keyring.SigningRevoked) },
+		"key revoked": {func(m *mesh, _ *session.Session) { m.setEUKeyState(keyring.SigningRevoked) },
 			session.ErrRevoked},
 		"key is another": {func(m *mesh, _ *session.Session) {
 			m.editKey(m.kid("eu"), func(k *keyring.SigningKey) { k.PublicKey = m.records.Nodes["bill"].PublicKey })
@@ -143,16 +143,16 @@ func TestPermissionIsLookedUpInTheView(t *testing.T) {
 	}
 }
 
-func (m *mesh) nodeState(s keyring.NodeState) {
+func (m *mesh) setEUNodeState(s keyring.NodeState) {
 	m.editNode("eu", func(n *keyring.Node) { n.State, n.StateSince = s, m.now })
 }
 
-func (m *mesh) keyState(s keyring.SigningState) {
+func (m *mesh) setEUKeyState(s keyring.SigningState) {
 	m.editKey(m.kid("eu"), func(k *keyring.SigningKey) { k.State = s })
 }
 
 // A revocation applies by revision: a session minted at or after it is valid, unless the user is blocked.
-func TestASignInAfterTheRevocationCounts(t *testing.T) {
+func TestSignInAfterRevocationIsValidUnlessBlocked(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	old, _ := m.signIn("eu")
@@ -173,7 +173,7 @@ func TestASignInAfterTheRevocationCounts(t *testing.T) {
 	}
 }
 
-func TestANodeSpeaksOnlyForItsRoutes(t *testing.T) {
+func TestSessionIsValidOnlyOnMintingNodesRoutes(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, _ := m.signIn("bill")
@@ -198,7 +198,7 @@ func TestANodeSpeaksOnlyForItsRoutes(t *testing.T) {
 
 // When the minting node's provisioning key changes, the cache returns a new Session. The old Session is not
 // modified, because callers may still hold it.
-func TestLineageFollowsTheRecord(t *testing.T) {
+func TestCachedSessionFollowsMintingNodesLineage(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, _ := m.signIn("eu")
@@ -221,7 +221,7 @@ func TestLineageFollowsTheRecord(t *testing.T) {
 	}
 }
 
-func TestAKeyNewerThanTheViewIsWaitedFor(t *testing.T) {
+func TestAwaitWaitsForViewWithNewerKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // a busy machine could exceed Await's real limit of half a second
 		m := newMesh(t)
 		old := m.view
@@ -264,10 +264,10 @@ func TestAKeyNewerThanTheViewIsWaitedFor(t *testing.T) {
 	})
 }
 
-func TestWhatNoViewCanMendIsNotWaitedFor(t *testing.T) {
+func TestAwaitReturnsPermanentErrorsUnchanged(t *testing.T) {
 	t.Parallel()
 	for _, err := range []error{session.ErrExpired, &session.UnknownKeyError{KID: "k"}} {
-		if view, got := session.NewVerifier(session.Config{}).Await(t.Context(), never{}, err); !errors.Is(got,
+		if view, got := session.NewVerifier(session.Config{}).Await(t.Context(), stalledSource{}, err); !errors.Is(got,
 			err) || view != nil {
 			t.Errorf("Await with error %v returned error %v, want the same error and no view", err, got)
 		}
@@ -275,15 +275,15 @@ func TestWhatNoViewCanMendIsNotWaitedFor(t *testing.T) {
 }
 
 // stalledSource is a view source that never reaches the requested revision.
-type never struct{}
+type stalledSource struct{}
 
-func (never) WaitRevision(ctx context.Context, _ revision.Revision) (*state.View, error) {
+func (stalledSource) WaitRevision(ctx context.Context, _ revision.Revision) (*state.View, error) {
 	<-ctx.Done()
 	return nil, ctx.Err()
 }
 
 // Forged token headers must not pile up requests, so calls beyond a limit return without waiting.
-func TestFewWaitAtATime(t *testing.T) {
+func TestAwaitLimitsConcurrentWaiters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v := session.NewVerifier(session.Config{})
 		asked := &session.UnknownKeyError{KID: "k", Newer: true, Needs: revision.Revision{Epoch: 9}}
@@ -293,7 +293,7 @@ func TestFewWaitAtATime(t *testing.T) {
 		var atOnce atomic.Int64
 		for range 300 {
 			wg.Go(func() {
-				if _, err := v.Await(t.Context(), never{}, asked); !errors.Is(err, asked) {
+				if _, err := v.Await(t.Context(), stalledSource{}, asked); !errors.Is(err, asked) {
 					t.Errorf("Await: got error %v, want the original UnknownKeyError", err)
 				}
 				if time.Since(began) == 0 {
@@ -312,7 +312,7 @@ func TestFewWaitAtATime(t *testing.T) {
 	})
 }
 
-func TestAnUnknownKeyOfAnOldRevisionIsASignIn(t *testing.T) {
+func TestUnknownKeyFromOldRevisionIsUnauthenticated(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, _ := m.signIn("eu")
@@ -326,7 +326,7 @@ func TestAnUnknownKeyOfAnOldRevisionIsASignIn(t *testing.T) {
 }
 
 // Evicting entries from a full cache must not change any result.
-func TestASmallCacheStillVerifies(t *testing.T) {
+func TestVerifyWorksWhenCacheIsFull(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	registry := prometheus.NewPedanticRegistry()

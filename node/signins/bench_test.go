@@ -32,7 +32,7 @@ func BenchmarkRenew(b *testing.B) {
 			}
 
 			for b.Loop() {
-				if got, err := c.present().Renew(b.Context(), id, host, secret); err != nil || got.Unchecked {
+				if got, err := c.currentLeader().Renew(b.Context(), id, host, secret); err != nil || got.Unchecked {
 					b.Fatal(got, err)
 				}
 			}

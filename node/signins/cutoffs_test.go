@@ -18,7 +18,7 @@ func (c *cluster) asksToReauthenticate(id string) bool {
 }
 
 // A leader can fail after it has revoked a session, and before it has written the cutoff.
-func TestSweepCutsOffSignInThatOutlastsItsRevocation(t *testing.T) {
+func TestSweepWritesMissingCutoffForSignedOutSession(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

@@ -39,7 +39,7 @@ func TestRevokedDeviceEndsOnlyItsSignIns(t *testing.T) {
 	for _, id := range []string{"C1", "C2"} {
 		who := identity.Identity{Subject: ana, Device: &identity.Device{Authority: "laptops", ID: id,
 			CA: c.view.Config.DeviceCAs[0].Fingerprint, Serial: "1a", Until: time.Now().Add(time.Hour)}}
-		err := c.present().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: id, RenewalKey: rand.Text(),
+		err := c.currentLeader().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: id, RenewalKey: rand.Text(),
 			Identity: signins.IdentityProto(who), Revision: state.RevisionProto(c.view.Revision),
 			SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now())})
 		if err != nil {
@@ -55,13 +55,13 @@ func TestRevokedDeviceEndsOnlyItsSignIns(t *testing.T) {
 		Keyring: keyring.NewSnapshot(before.Revision, contents)}
 
 	for view, want := range map[*state.View]int{before: 1, c.view: 0} {
-		users, err := c.present().SignedInOn(t.Context(), view, "laptops/c1")
+		users, err := c.currentLeader().SignedInOn(t.Context(), view, "laptops/c1")
 		if err != nil || len(users) != want {
 			t.Errorf("SignedInOn = %v, error %v; want %d users", users, err, want)
 		}
 	}
 
-	list, err := c.present().ListSessions(t.Context(), nil)
+	list, err := c.currentLeader().ListSessions(t.Context(), nil)
 	if err != nil || list.Total != 2 {
 		t.Errorf("ListSessions = %v, error %v; want the 2 sessions that are not on the revoked device", list, err)
 	}

@@ -56,8 +56,8 @@ func (c *cluster) wantEnding(id string, end time.Time) {
 func TestSessionIsListedUntilItsTokensExpire(t *testing.T) {
 	t.Parallel()
 	refuse := func(c *cluster, id, secret string) {
-		c.failing = fault.New(fault.Unauthenticated, "invalid_grant")
-		if _, err := c.present().Renew(c.t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+		c.providerError = fault.New(fault.Unauthenticated, "invalid_grant")
+		if _, err := c.currentLeader().Renew(c.t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			c.t.Fatalf("renewal = %v, want ErrOver", err)
 		}
 	}
@@ -91,9 +91,9 @@ func TestSessionIsListedUntilItsTokensExpire(t *testing.T) {
 
 					tc.stop(c, id, secret)
 					c.elect(1)
-					must.Do(t, c.present().Sweep(t.Context()))
+					must.Do(t, c.currentLeader().Sweep(t.Context()))
 					c.wantEnding(id, end)
-					if who := must.Get(c.present().UserOfSession(t.Context(), id)); who.Subject != ana {
+					if who := must.Get(c.currentLeader().UserOfSession(t.Context(), id)); who.Subject != ana {
 						t.Errorf("the session's user = %q, want %q", who.Subject, ana)
 					}
 
@@ -123,7 +123,7 @@ func TestSessionIsListedAgainIfSessionMaxIsRaised(t *testing.T) {
 
 		c.setSessionTimes("{max: 5m}")
 		time.Sleep(10 * time.Minute)
-		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+		if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			t.Fatalf("renewal = %v, want ErrOver", err)
 		}
 		if ids := sessionIDs(c.listSessions(nil)); len(ids) > 0 {

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-func TestAProviderEndsTheSessionsOfWhomItNames(t *testing.T) {
+func TestEndSessionsRevokesReportedSessionsAndUsers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -41,7 +41,7 @@ func TestAProviderEndsTheSessionsOfWhomItNames(t *testing.T) {
 			{"a user of another provider", signins.Who{Subject: "entra/ana"}, nil, fault.Invalid},
 		} {
 			c.revoked = nil
-			err := c.present().EndSessions(t.Context(), "okta", tc.who, "signed out")
+			err := c.currentLeader().EndSessions(t.Context(), "okta", tc.who, "signed out")
 			slices.Sort(c.revoked)
 			slices.Sort(tc.want)
 			if !slices.Equal(c.revoked, tc.want) || err != nil && !fault.Is(err, tc.kind) || (err != nil) != (tc.kind != 0) {
@@ -54,7 +54,7 @@ func TestAProviderEndsTheSessionsOfWhomItNames(t *testing.T) {
 
 // If a script at the provider disables every user by mistake, the mesh stops revoking and warns the
 // administrators.
-func TestAProviderCannotSignEverybodyOut(t *testing.T) {
+func TestProviderInitiatedSignOutsAreRateLimited(t *testing.T) {
 	t.Parallel()
 	for users, want := range map[int]int{30: 20, 400: 40} {
 		synctest.Test(t, func(t *testing.T) {
@@ -65,7 +65,7 @@ func TestAProviderCannotSignEverybodyOut(t *testing.T) {
 
 			end := func() (ended int) {
 				for i := range users {
-					err := c.present().EndSessions(t.Context(), "okta", signins.Who{Subject: fmt.Sprint("okta/user-", i)}, "x")
+					err := c.currentLeader().EndSessions(t.Context(), "okta", signins.Who{Subject: fmt.Sprint("okta/user-", i)}, "x")
 					switch {
 					case err == nil && !slices.Contains(c.revoked[:len(c.revoked)-1], fmt.Sprint("okta/user-", i)):
 						ended++
@@ -79,15 +79,15 @@ func TestAProviderCannotSignEverybodyOut(t *testing.T) {
 			if ended := end(); ended != want {
 				t.Errorf("%d users: the provider ended the sessions of %d, want %d", users, ended, want)
 			}
-			if w := c.present().Warnings(); len(w) != 1 || !strings.Contains(w[0].Text, "okta reported so many") {
+			if w := c.currentLeader().Warnings(); len(w) != 1 || !strings.Contains(w[0].Text, "okta reported so many") {
 				t.Errorf("warnings = %v, want one with \"okta reported so many\"", w)
 			}
-			if err := c.present().EndSessions(t.Context(), "entra", signins.Who{Subject: "entra/ana"}, "x"); err != nil {
+			if err := c.currentLeader().EndSessions(t.Context(), "entra", signins.Who{Subject: "entra/ana"}, "x"); err != nil {
 				t.Errorf("EndSessions for another provider: got error %v, want none", err)
 			}
 
 			time.Sleep(10 * time.Minute)
-			if ended, w := end(), c.present().Warnings(); ended < min(10, users-want) || users == 30 && len(w) != 0 {
+			if ended, w := end(), c.currentLeader().Warnings(); ended < min(10, users-want) || users == 30 && len(w) != 0 {
 				t.Errorf("10 minutes later: sessions of %d more users ended, warnings %v; want at least 10, and no warning once all have ended",
 					ended, w)
 			}
@@ -95,40 +95,40 @@ func TestAProviderCannotSignEverybodyOut(t *testing.T) {
 	}
 }
 
-func TestAProviderUsesUpItsLimitOnceForEachUser(t *testing.T) {
+func TestProviderSignOutLimitCountsEachUserOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		for i := range 40 {
 			session := fmt.Sprint("s", i)
 			c.signInAt("okta/eve", true, session)
-			if err := c.present().EndSessions(t.Context(), "okta", signins.Who{Session: session}, "x"); err != nil {
+			if err := c.currentLeader().EndSessions(t.Context(), "okta", signins.Who{Session: session}, "x"); err != nil {
 				t.Fatalf("sign-out %d of the same user: got error %v, want none", i, err)
 			}
 		}
 	})
 }
 
-func TestANewLeaderReadsOnceWhoIsSignedIn(t *testing.T) {
+func TestNewLeaderLoadsSignInsOnceForConcurrentCalls(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		c.signInAt(ana, true, "s1")
 		c.elect(1)
-		c.reading, c.reads = time.Second, 0
+		c.scanLatency, c.scanCount = time.Second, 0
 
 		var all sync.WaitGroup
 		for range 10 {
 			all.Go(func() {
-				if err := c.present().EndSessions(t.Context(), "okta", signins.Who{Session: "s2"}, "x"); err != nil {
+				if err := c.currentLeader().EndSessions(t.Context(), "okta", signins.Who{Session: "s2"}, "x"); err != nil {
 					t.Error(err)
 				}
 			})
 		}
 		all.Wait()
 
-		if c.reads != 2 { // once for the directory, and once for the sweep
-			t.Errorf("full scans of the sign-ins = %d, want 2", c.reads)
+		if c.scanCount != 2 { // once for the directory, and once for the sweep
+			t.Errorf("full scans of the sign-ins = %d, want 2", c.scanCount)
 		}
 	})
 }
@@ -143,7 +143,7 @@ func TestProviderSessionsOfOtherBrowsersAreRecognized(t *testing.T) {
 		c.elect(1)
 
 		for named, want := range map[string]bool{"console": false, "laptop": false, "phone": true, "bob": true} {
-			got, err := c.present().BelongElsewhere(t.Context(), "okta", []string{"unknown", named}, "laptop")
+			got, err := c.currentLeader().BelongElsewhere(t.Context(), "okta", []string{"unknown", named}, "laptop")
 			if err != nil || got != want {
 				t.Errorf("BelongElsewhere for the provider session %s = %t, error %v; want %t", named, got, err, want)
 			}

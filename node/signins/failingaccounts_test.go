@@ -45,14 +45,14 @@ const (
 
 // accountFixture is a cluster with four signed-in users. The provider returns an error for the users in
 // deleted.
-type office struct {
+type accountFixture struct {
 	*cluster
 	cookies map[string]renewalCookie
 	deleted []string
 }
 
-func newOffice(t *testing.T, deleted ...string) *office {
-	o := &office{cluster: newCluster(t), cookies: map[string]renewalCookie{}, deleted: deleted}
+func newAccountFixture(t *testing.T, deleted ...string) *accountFixture {
+	o := &accountFixture{cluster: newCluster(t), cookies: map[string]renewalCookie{}, deleted: deleted}
 	o.intercept = func(subject string) error {
 		if slices.Contains(o.deleted, subject) {
 			return fault.New(fault.Unavailable, "it answers 500")
@@ -67,23 +67,23 @@ func newOffice(t *testing.T, deleted ...string) *office {
 	return o
 }
 
-func (o *office) renews(subjects ...string) {
+func (o *accountFixture) renews(subjects ...string) {
 	for _, subject := range subjects {
 		o.renewAtRate([]renewalCookie{o.cookies[subject]}, 1)
 	}
 }
 
 // wantWarning checks that there is exactly one warning, which has this code and contains this text.
-func (o *office) wantWarning(code, text string) {
+func (o *accountFixture) wantWarning(code, text string) {
 	o.t.Helper()
-	if got := o.present().Warnings(); !o.warnsOf(text) || got[0].Code != code || code == "" && got[0].Command != "" {
+	if got := o.currentLeader().Warnings(); !o.warnsOf(text) || got[0].Code != code || code == "" && got[0].Command != "" {
 		o.t.Fatalf("warnings = %v, want one with the code %q and the text %q", got, code, text)
 	}
 }
 
-func (o *office) wantNoWarning() {
+func (o *accountFixture) wantNoWarning() {
 	o.t.Helper()
-	if got := o.present().Warnings(); len(got) > 0 {
+	if got := o.currentLeader().Warnings(); len(got) > 0 {
 		o.t.Fatalf("unexpected warnings: %v", got)
 	}
 }
@@ -92,12 +92,12 @@ func TestOneFailingAccountIsNamed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const command = "iapmesh revoke user okta/leaver --block"
-		o := newOffice(t, leaver)
+		o := newAccountFixture(t, leaver)
 		time.Sleep(time.Hour) // until the checks are due
 
 		o.renews(ana, leaver, bob)
 		o.wantWarning(diag.WarnAccountCheck, "okta/leaver (leaver@example.com): it answers 500")
-		if w := o.present().Warnings()[0]; w.Command != command || !diag.Concerns(w, diag.User, leaver) {
+		if w := o.currentLeader().Warnings()[0]; w.Command != command || !diag.Concerns(w, diag.User, leaver) {
 			t.Errorf("warning = %v, want it to name the user and the revoke command", w)
 		}
 		if !o.log.contains(command) || o.log.contains(outageLogged) {
@@ -111,13 +111,13 @@ func TestOneFailingAccountIsNamed(t *testing.T) {
 
 func TestRepeatedFailureOfAnAccountWarnsUntilItIsResolved(t *testing.T) {
 	t.Parallel()
-	for name, resolve := range map[string]func(*office){
-		"a check succeeds": func(o *office) {
+	for name, resolve := range map[string]func(*accountFixture){
+		"a check succeeds": func(o *accountFixture) {
 			o.deleted = nil
 			o.renews(leaver)
 		},
-		"session.offline ends": func(*office) { time.Sleep(3 * time.Hour) },
-		"the user is blocked": func(o *office) {
+		"session.offline ends": func(*accountFixture) { time.Sleep(3 * time.Hour) },
+		"the user is blocked": func(o *accountFixture) {
 			at := revision.Revision{Epoch: 1, Index: 6}
 			o.view.Keyring = keyring.NewSnapshot(at, keyring.Contents{
 				Nodes: o.view.Keyring.Nodes,
@@ -130,7 +130,7 @@ func TestRepeatedFailureOfAnAccountWarnsUntilItIsResolved(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				o := newOffice(t, leaver)
+				o := newAccountFixture(t, leaver)
 				time.Sleep(time.Hour) // until the checks are due
 				o.renews(leaver, ana)
 				time.Sleep(10 * time.Minute)
@@ -148,8 +148,8 @@ func TestRepeatedFailureOfAnAccountWarnsUntilItIsResolved(t *testing.T) {
 
 func TestFailuresOfSeveralAccountsWarnAboutTheProvider(t *testing.T) {
 	t.Parallel()
-	for name, scenario := range map[string]func(*office){
-		"in a row": func(o *office) {
+	for name, scenario := range map[string]func(*accountFixture){
+		"in a row": func(o *accountFixture) {
 			o.renews(leaver, otherLeaver)
 			o.wantWarning("", "okta is not responding to the leader's checks (")
 			if !o.log.contains(outageLogged) {
@@ -159,13 +159,13 @@ func TestFailuresOfSeveralAccountsWarnAboutTheProvider(t *testing.T) {
 			o.renews(ana)
 			o.wantNoWarning()
 		},
-		"minutes apart": func(o *office) {
+		"minutes apart": func(o *accountFixture) {
 			o.renews(leaver)
 			time.Sleep(5 * time.Minute)
 			o.renews(otherLeaver)
 			o.wantWarning("", "okta is not responding to the leader's checks (")
 		},
-		"between successful checks": func(o *office) {
+		"between successful checks": func(o *accountFixture) {
 			o.renews(leaver, ana, otherLeaver, bob)
 			o.wantWarning("", "checks of 2 accounts (it answers 500): okta/leaver (leaver@example.com)")
 		},
@@ -173,7 +173,7 @@ func TestFailuresOfSeveralAccountsWarnAboutTheProvider(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				o := newOffice(t, leaver, otherLeaver)
+				o := newAccountFixture(t, leaver, otherLeaver)
 				time.Sleep(time.Hour) // until the checks are due
 				scenario(o)
 			})
@@ -185,9 +185,9 @@ func TestErrorsThatAffectAllUsersSuggestNoBlock(t *testing.T) {
 	t.Parallel()
 	for _, failure := range []error{signins.ErrNoAnswer, wrongSecret{}} {
 		synctest.Test(t, func(t *testing.T) {
-			o := newOffice(t)
+			o := newAccountFixture(t)
 			time.Sleep(time.Hour) // until the checks are due
-			o.failing = failure
+			o.providerError = failure
 
 			o.renews(ana)
 			o.wantWarning("", "okta is not responding to the leader's checks of okta/ana")

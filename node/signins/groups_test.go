@@ -21,7 +21,7 @@ func TestGroupsRecordHasTheGroupFormat(t *testing.T) {
 		who, now := identity.Identity{Subject: ana, GroupsAmong: "digest.o.0123456789"}, state.Stamp(time.Now())
 		in := &iapmeshv1.SignIn{SessionId: rand.Text(), RenewalKey: rand.Text(), SignedInAt: now, CheckedAt: now,
 			Identity: signins.IdentityProto(who), Revision: state.RevisionProto(c.view.Revision)}
-		if err := c.present().Keep(t.Context(), c.proxy, in); err != nil {
+		if err := c.currentLeader().Keep(t.Context(), c.proxy, in); err != nil {
 			t.Fatal(err)
 		}
 

@@ -17,7 +17,7 @@ import (
 
 func (c *cluster) listSessions(req *iapmeshv1.ListSessionsRequest) *iapmeshv1.ListSessionsResponse {
 	c.t.Helper()
-	resp, err := c.present().ListSessions(c.t.Context(), req)
+	resp, err := c.currentLeader().ListSessions(c.t.Context(), req)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -43,7 +43,7 @@ func TestOldestSessionIsFoundBeyondTheFirstPage(t *testing.T) {
 			t.Errorf("first page without a filter: %d of %d sessions, want 10000 of 10001", len(first.Sessions), first.Total)
 		}
 
-		c.reads = 0
+		c.scanCount = 0
 		for _, req := range []*iapmeshv1.ListSessionsRequest{{Name: ana}, {Name: "ANA@example.com"}, {Name: oldest},
 			{Search: "Ana@"}, {PageToken: first.NextPageToken}, {Skip: others}} {
 			got := c.listSessions(req)
@@ -52,8 +52,8 @@ func TestOldestSessionIsFoundBeyondTheFirstPage(t *testing.T) {
 					req, len(got.Sessions), got.NextPageToken)
 			}
 		}
-		if users, err := c.present().RelatedUsers(t.Context(), ana); err != nil || len(users) != 1 || c.reads != 0 {
-			t.Errorf("RelatedUsers = %v, error %v, after %d full scans; want 1 user and no scan", users, err, c.reads)
+		if users, err := c.currentLeader().RelatedUsers(t.Context(), ana); err != nil || len(users) != 1 || c.scanCount != 0 {
+			t.Errorf("RelatedUsers = %v, error %v, after %d full scans; want 1 user and no scan", users, err, c.scanCount)
 		}
 	})
 }
@@ -79,7 +79,7 @@ func TestSessionPagesSurviveChangesAndElections(t *testing.T) {
 
 			time.Sleep(time.Second)
 			c.signIn("okta/bob", false)
-			if err := c.present().End(t.Context(), got[len(got)-1]); err != nil {
+			if err := c.currentLeader().End(t.Context(), got[len(got)-1]); err != nil {
 				t.Fatal(err)
 			}
 			c.elect((page + 1) % 2)
@@ -125,7 +125,7 @@ func TestListingAllSessionsTakesLinearWork(t *testing.T) {
 
 		for _, search := range []string{"", "u1"} {
 			want := sessionIDs(c.listSessions(&iapmeshv1.ListSessionsRequest{Search: search}))
-			before := c.present().ListChecks()
+			before := c.currentLeader().ListChecks()
 
 			var got []string
 			req := &iapmeshv1.ListSessionsRequest{Search: search, PageSize: 10}
@@ -141,7 +141,7 @@ func TestListingAllSessionsTakesLinearWork(t *testing.T) {
 				t.Errorf("search %q: sessions from all pages = %v, want %v (at least 100)", search, got, want)
 			}
 			// Two counts, one pass for the pages, and a little overlap between pages.
-			if checks := c.present().ListChecks() - before; checks < sessions || checks > 4*sessions {
+			if checks := c.currentLeader().ListChecks() - before; checks < sessions || checks > 4*sessions {
 				t.Errorf("search %q: %d validations for %d sessions, want 1 to 4 per session", search, checks, sessions)
 			}
 		}
@@ -154,7 +154,7 @@ func TestLastSessionPageHasTheCurrentTotal(t *testing.T) {
 		c := newCluster(t)
 		ids := c.signInSeveral(7)
 		first := c.listSessions(&iapmeshv1.ListSessionsRequest{PageSize: 2})
-		if err := c.present().End(t.Context(), ids[6]); err != nil {
+		if err := c.currentLeader().End(t.Context(), ids[6]); err != nil {
 			t.Fatal(err)
 		}
 
@@ -205,7 +205,7 @@ func TestScanSessionsYieldsValidSessionsNewestFirst(t *testing.T) {
 		time.Sleep(time.Second)
 		newer, _ := c.signIn("okta/bob", false)
 
-		sessions, err := c.present().ScanSessions(t.Context())
+		sessions, err := c.currentLeader().ScanSessions(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -222,9 +222,9 @@ func TestScanSessionsYieldsValidSessionsNewestFirst(t *testing.T) {
 
 func TestConsentsAreFilteredAndPaged(t *testing.T) {
 	t.Parallel()
-	c := newConsenting(t)
-	c.use(c.code())
-	c.use(c.code())
+	c := newGrantFixture(t)
+	c.mustUseGrant(c.newAuthorizationCode())
+	c.mustUseGrant(c.newAuthorizationCode())
 
 	first := c.listSessions(&iapmeshv1.ListSessionsRequest{Consents: true, PageSize: 1})
 	rest := c.listSessions(&iapmeshv1.ListSessionsRequest{Consents: true, PageToken: first.NextPageToken})
@@ -247,10 +247,10 @@ func TestDamagedRecordIsAnErrorNotAnEmptyList(t *testing.T) {
 	}
 	c.elect(1)
 
-	if list, err := c.present().ListSessions(t.Context(), &iapmeshv1.ListSessionsRequest{Name: ana}); err == nil {
+	if list, err := c.currentLeader().ListSessions(t.Context(), &iapmeshv1.ListSessionsRequest{Name: ana}); err == nil {
 		t.Errorf("ListSessions with damaged records = %v, want an error", list)
 	}
-	if users, err := c.present().KnownUsers(t.Context()); err == nil {
+	if users, err := c.currentLeader().KnownUsers(t.Context()); err == nil {
 		t.Errorf("KnownUsers with damaged records = %v, want an error", users)
 	}
 }
@@ -262,7 +262,7 @@ func FuzzSessionPageToken(f *testing.F) {
 	c := newCluster(f)
 	c.signIn(ana, false)
 	f.Fuzz(func(t *testing.T, token string) {
-		resp, err := c.present().ListSessions(t.Context(), &iapmeshv1.ListSessionsRequest{PageToken: token})
+		resp, err := c.currentLeader().ListSessions(t.Context(), &iapmeshv1.ListSessionsRequest{PageToken: token})
 		if !fault.Is(err, fault.Invalid) && resp.GetTotal() != 1 {
 			t.Errorf("ListSessions = %v, error %v; want an Invalid error or a total of 1", resp, err)
 		}

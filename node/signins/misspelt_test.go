@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-func TestAMisspeltGroupIsAWarning(t *testing.T) {
+func TestMisspeltGroupCausesWarning(t *testing.T) {
 	t.Parallel()
 	// The rule names okta/engineers. Each character of a scenario is a step: n signs in a user in the similar
 	// group okta/engineering, + signs in a user in the rule's group, R corrects the rule, E elects another
@@ -38,13 +38,13 @@ func TestAMisspeltGroupIsAWarning(t *testing.T) {
 					case 'M':
 						time.Sleep(signins.KnownFor + 24*time.Hour)
 					case 'S':
-						if err := c.present().Sweep(t.Context()); err != nil {
+						if err := c.currentLeader().Sweep(t.Context()); err != nil {
 							t.Fatal(err)
 						}
 					}
 					time.Sleep(30 * time.Second)
 					said = ""
-					for _, w := range c.present().Warnings() {
+					for _, w := range c.currentLeader().Warnings() {
 						said += w.Text
 					}
 				}

@@ -43,14 +43,14 @@ func (c *cluster) signInWithGroups(name string, groups ...string) {
 
 func (c *cluster) keepIdentity(who identity.Identity) {
 	c.t.Helper()
-	if err := c.present().Keep(c.t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: rand.Text(),
+	if err := c.currentLeader().Keep(c.t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: rand.Text(),
 		RenewalKey: rand.Text(), Identity: signins.IdentityProto(who), Revision: state.RevisionProto(c.view.Revision),
 		SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now())}); err != nil {
 		c.t.Fatal(err)
 	}
 }
 
-func TestSignInsWithoutGroupsAreAWarning(t *testing.T) {
+func TestSignInsWithoutGroupsCauseWarning(t *testing.T) {
 	t.Parallel()
 	const finance = "{groups: [okta/finance]}"
 	const warning = `okta had no groups in the claim "teams" (oidc.groups_claim). Either they are in no group, ` +
@@ -79,7 +79,7 @@ func TestSignInsWithoutGroupsAreAWarning(t *testing.T) {
 						c.applyClaim("teams", "{authenticated: true}")
 					case 'E':
 						c.elect(1)
-						if err := c.present().Sweep(t.Context()); err != nil {
+						if err := c.currentLeader().Sweep(t.Context()); err != nil {
 							t.Fatal(err)
 						}
 					default:
@@ -87,7 +87,7 @@ func TestSignInsWithoutGroupsAreAWarning(t *testing.T) {
 					}
 				}
 
-				got := c.present().Warnings()
+				got := c.currentLeader().Warnings()
 				if warns != (len(got) == 1) || warns && !strings.Contains(got[0].Text, warning) {
 					t.Errorf("warnings = %v, want the warning about missing groups: %v", got, warns)
 				}
@@ -105,17 +105,17 @@ func TestNoGroupsWarningNamesTheCauseAfterAnElection(t *testing.T) {
 			c := newCluster(t)
 			c.applyClaim("groups", "{groups: [okta/finance]}")
 			for _, subject := range []string{"okta/a", "okta/b"} {
-				if got := c.present().Warnings(); len(got) > 0 {
+				if got := c.currentLeader().Warnings(); len(got) > 0 {
 					t.Errorf("warnings before %s signs in = %v, want none", subject, got)
 				}
 				c.keepIdentity(identity.Identity{Subject: subject, GroupsUnknown: true, GroupsCause: cause})
 			}
 
 			c.elect(1)
-			if err := c.present().Sweep(t.Context()); err != nil {
+			if err := c.currentLeader().Sweep(t.Context()); err != nil {
 				t.Fatal(err)
 			}
-			if got := c.present().Warnings(); len(got) != 1 || !strings.Contains(got[0].Text, want) {
+			if got := c.currentLeader().Warnings(); len(got) != 1 || !strings.Contains(got[0].Text, want) {
 				t.Errorf("warnings = %v, want one with %q", got, want)
 			}
 		})

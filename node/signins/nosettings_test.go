@@ -15,7 +15,7 @@ func TestMeshWithoutSettingsHasNoSessions(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
 	id, secret := c.signIn(ana, true)
-	s, ctx, settings := c.present(), t.Context(), c.view.Config.Settings
+	s, ctx, settings := c.currentLeader(), t.Context(), c.view.Config.Settings
 	c.view.Config.Settings = nil
 
 	for _, consents := range []bool{false, true} {
@@ -44,13 +44,13 @@ func TestQueuedChecksAreDroppedWhenSettingsAreDeleted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		c.takes = time.Second
-		users := c.signInCrowd("user", 33) // one more than the limit of concurrent checks
+		c.providerLatency = time.Second
+		users := c.signInUsers("user", 33) // one more than the limit of concurrent checks
 		time.Sleep(40 * time.Minute)
 
 		var all sync.WaitGroup
 		all.Go(func() { c.renewAtRate(users, 1000) })
-		time.Sleep(c.takes / 2)
+		time.Sleep(c.providerLatency / 2)
 		synctest.Wait()
 		view, config := *c.view, *c.view.Config
 		view.Config, config.Settings = &config, nil
@@ -65,7 +65,7 @@ func TestNodeWithoutViewIsUnavailable(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
 	id, secret := c.signIn(ana, true)
-	s, ctx := c.present(), t.Context()
+	s, ctx := c.currentLeader(), t.Context()
 	c.view = nil
 
 	errs := map[string]error{}

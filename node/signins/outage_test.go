@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestOnlySilencePausesTheChecksOfOthers(t *testing.T) {
+func TestOnlyTimeoutsOfSeveralUsersPauseProviderChecks(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		failure error
@@ -38,28 +38,28 @@ func TestOnlySilencePausesTheChecksOfOthers(t *testing.T) {
 				}
 
 				time.Sleep(40 * time.Minute)
-				c.failing = tc.failure
+				c.providerError = tc.failure
 				for range 2 {
 					for id, secret := range secrets {
-						if got, err := c.present().Renew(t.Context(), id, host, secret); err != nil || !got.Unchecked {
+						if got, err := c.currentLeader().Renew(t.Context(), id, host, secret); err != nil || !got.Unchecked {
 							t.Fatalf("Renew while the provider fails = %v, error %v; want an unchecked renewal", got, err)
 						}
 					}
 				}
-				if c.calls != tc.users || len(c.present().Warnings()) != 1 {
+				if c.calls != tc.users || len(c.currentLeader().Warnings()) != 1 {
 					t.Errorf("%d calls to the provider, warnings %v; want %d calls and one warning",
-						c.calls, c.present().Warnings(), tc.users)
+						c.calls, c.currentLeader().Warnings(), tc.users)
 				}
 
-				c.failing = fault.New(fault.Unauthenticated, "invalid_grant")
-				_, err := c.present().Renew(t.Context(), disabled, host, secret)
+				c.providerError = fault.New(fault.Unauthenticated, "invalid_grant")
+				_, err := c.currentLeader().Renew(t.Context(), disabled, host, secret)
 				if errors.Is(err, signins.ErrOver) == tc.paused {
 					t.Errorf("Renew of the disabled user: got error %v, want ErrOver unless checks are paused (paused: %v)",
 						err, tc.paused)
 				}
 
 				time.Sleep(time.Minute)
-				if left := c.present().Warnings(); len(left) > 0 {
+				if left := c.currentLeader().Warnings(); len(left) > 0 {
 					t.Errorf("warnings a minute after the last failure = %v, want none", left)
 				}
 			})
@@ -67,7 +67,7 @@ func TestOnlySilencePausesTheChecksOfOthers(t *testing.T) {
 	}
 }
 
-func TestGroupsThatCannotBeFetchedLastUntilTheRecheck(t *testing.T) {
+func TestOldGroupsAreKeptUntilRecheckIfFetchFails(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -75,7 +75,7 @@ func TestGroupsThatCannotBeFetchedLastUntilTheRecheck(t *testing.T) {
 		id, secret := c.signIn(ana, true)
 		renew := func(after time.Duration) (*iapmeshv1.RenewSessionResponse, error) {
 			time.Sleep(after)
-			return c.present().Renew(t.Context(), id, host, secret)
+			return c.currentLeader().Renew(t.Context(), id, host, secret)
 		}
 
 		first, _ := renew(40 * time.Minute)

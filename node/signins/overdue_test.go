@@ -17,7 +17,7 @@ func (c *cluster) outcomeOf(u renewalCookie, timeout time.Duration) string {
 	ctx, cancel := context.WithTimeout(c.t.Context(), timeout)
 	defer cancel()
 
-	switch got, err := c.present().Renew(ctx, u.id, host, u.secret); {
+	switch got, err := c.currentLeader().Renew(ctx, u.id, host, u.secret); {
 	case errors.Is(err, signins.ErrOver):
 		return "ended"
 	case fault.Is(err, fault.Unavailable):
@@ -37,7 +37,7 @@ func TestOverdueSignInIsUncheckedOnlyIfProviderFails(t *testing.T) {
 	shutDown := func(c *cluster) {
 		ctx, cancel := context.WithCancel(c.t.Context())
 		cancel()
-		if err := c.present().Run(ctx); err != nil {
+		if err := c.currentLeader().Run(ctx); err != nil {
 			c.t.Fatal(err)
 		}
 	}
@@ -49,8 +49,8 @@ func TestOverdueSignInIsUncheckedOnlyIfProviderFails(t *testing.T) {
 		"valid account":    {func(*cluster) {}, "checked"},
 		"changed groups":   {func(c *cluster) { c.groups = []string{"okta/interns"} }, "checked"},
 		"disabled account": {func(c *cluster) { clear(c.valid) }, "ended"},
-		"provider is down": {func(c *cluster) { c.failing = signins.ErrNoAnswer }, "unchecked"},
-		"provider is slow": {func(c *cluster) { c.takes = 20 * time.Second }, "unchecked"},
+		"provider is down": {func(c *cluster) { c.providerError = signins.ErrNoAnswer }, "unchecked"},
+		"provider is slow": {func(c *cluster) { c.providerLatency = 20 * time.Second }, "unchecked"},
 		"leader stops":     {shutDown, "try again"},
 		"commits fail":     {func(c *cluster) { c.readOnlyUntil = time.Now().Add(20 * time.Second) }, "try again"},
 		"store migrates":   {func(c *cluster) { c.view.Keyring.Mesh.EngineEpoch = 2 }, "try again"},
@@ -60,7 +60,7 @@ func TestOverdueSignInIsUncheckedOnlyIfProviderFails(t *testing.T) {
 			for _, led := range []time.Duration{0, time.Minute} {
 				synctest.Test(t, func(t *testing.T) {
 					c := newCluster(t)
-					user := c.signInCrowd("user", 1)[0]
+					user := c.signInUsers("user", 1)[0]
 					time.Sleep(2 * time.Hour)
 					c.elect(1)
 					time.Sleep(led)
@@ -80,8 +80,8 @@ func TestShortDeadlineDoesNotSkipOverdueCheck(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		user := c.signInCrowd("user", 1)[0]
-		c.takes = 400 * time.Millisecond
+		user := c.signInUsers("user", 1)[0]
+		c.providerLatency = 400 * time.Millisecond
 		clear(c.valid)
 		time.Sleep(2 * time.Hour)
 
@@ -100,8 +100,8 @@ func TestNewLeaderDoesNotRepeatRunningOverdueCheck(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		user := c.signInCrowd("user", 1)[0]
-		c.takes = 2 * time.Second
+		user := c.signInUsers("user", 1)[0]
+		c.providerLatency = 2 * time.Second
 		time.Sleep(2 * time.Hour)
 		c.outcomeOf(user, time.Millisecond)
 		c.elect(1)
@@ -110,7 +110,7 @@ func TestNewLeaderDoesNotRepeatRunningOverdueCheck(t *testing.T) {
 			if got := c.outcomeOf(user, 5*time.Second); got != want {
 				t.Errorf("renewal at the new leader = %s, want %s", got, want)
 			}
-			time.Sleep(c.takes)
+			time.Sleep(c.providerLatency)
 		}
 		c.wantCalls(1)
 	})

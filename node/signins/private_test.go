@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-func TestARevokedPrivateNodeStopsOnlyEarlierSignInsOnItsHosts(t *testing.T) {
+func TestRevokedPrivateProxyEndsOnlyEarlierSignInsOnItsHosts(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("mesh.yaml", []byte("kind: Settings\nname: mesh\nissuer: https://auth.example.com\n"+
 		"sign_in_host: auth.example.com\n---\nkind: Route\nname: billing\nhosts: ["+host+"]\n"+
@@ -28,7 +28,7 @@ func TestARevokedPrivateNodeStopsOnlyEarlierSignInsOnItsHosts(t *testing.T) {
 		c := newCluster(t)
 		c.view.Config = config
 		renew := func(id, secret string) error {
-			_, err := c.present().Renew(t.Context(), id, host, secret)
+			_, err := c.currentLeader().Renew(t.Context(), id, host, secret)
 			return err
 		}
 

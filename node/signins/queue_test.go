@@ -23,7 +23,7 @@ func (r rateLimited) RetryAfter() time.Duration { return time.Duration(r) }
 
 type renewalCookie struct{ id, secret string }
 
-func (c *cluster) signInCrowd(name string, count int) []renewalCookie {
+func (c *cluster) signInUsers(name string, count int) []renewalCookie {
 	users := make([]renewalCookie, count)
 	for i := range users {
 		users[i].id, users[i].secret = c.signIn(fmt.Sprint("okta/", name, i), true)
@@ -42,7 +42,7 @@ func (c *cluster) renewAtRate(users []renewalCookie, perSecond int) (unchecked i
 		all.Go(func() {
 			ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
 			defer cancel()
-			got, err := c.present().Renew(ctx, u.id, host, u.secret)
+			got, err := c.currentLeader().Renew(ctx, u.id, host, u.secret)
 
 			mu.Lock()
 			defer mu.Unlock()
@@ -68,7 +68,7 @@ func (c *cluster) wantCalls(want int) {
 }
 
 func (c *cluster) warnsOf(text string) bool {
-	warnings := c.present().Warnings()
+	warnings := c.currentLeader().Warnings()
 	return len(warnings) == 1 && strings.Contains(warnings[0].Text, text)
 }
 
@@ -77,19 +77,19 @@ func TestSlowProviderEndsNoSession(t *testing.T) {
 	for takes, delayed := range map[time.Duration]bool{time.Second: false, 40 * time.Second: true} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newCluster(t)
-			c.takes = takes
-			users := c.signInCrowd("user", 1000)
+			c.providerLatency = takes
+			users := c.signInUsers("user", 1000)
 			time.Sleep(40 * time.Minute)
 
 			for round := range 2 {
 				if n := c.renewAtRate(users, 250); n > 0 != delayed || c.warnsOf("is slow") != delayed {
 					t.Errorf("provider latency %v: %d unchecked renewals, warnings %v; want unchecked renewals and an \"is slow\" warning: %v",
-						takes, n, c.present().Warnings(), delayed)
+						takes, n, c.currentLeader().Warnings(), delayed)
 				}
 				time.Sleep(40 * time.Minute)
 				c.wantCalls((round + 1) * len(users))
 			}
-			if left := c.present().Warnings(); len(left) > 0 {
+			if left := c.currentLeader().Warnings(); len(left) > 0 {
 				t.Errorf("warnings after all checks finished = %v, want none", left)
 			}
 		})
@@ -100,16 +100,16 @@ func TestRenewalIsAnsweredBeforeItsDeadline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		c.takes = 5 * time.Second
+		c.providerLatency = 5 * time.Second
 		id, secret := c.signIn(ana, true)
 		time.Sleep(40 * time.Minute)
 
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
-		if got, err := c.present().Renew(ctx, id, host, secret); !got.GetUnchecked() {
+		if got, err := c.currentLeader().Renew(ctx, id, host, secret); !got.GetUnchecked() {
 			t.Errorf("Renew with a slow provider = %v, error %v; want an unchecked renewal", got, err)
 		}
-		time.Sleep(c.takes)
+		time.Sleep(c.providerLatency)
 	})
 }
 
@@ -124,7 +124,7 @@ func TestRenewalsDoNotPileUpAtSaturatedProvider(t *testing.T) {
 			<-workers
 			return nil
 		}
-		users := c.signInCrowd("user", 1500)
+		users := c.signInUsers("user", 1500)
 		time.Sleep(40 * time.Minute)
 		c.renewAtRate(users, 1000)
 
@@ -155,15 +155,15 @@ func TestRateLimitPausesChecksAndOldestResumesFirst(t *testing.T) {
 				asked <- subject
 				return nil
 			}
-			oldest := c.signInCrowd("oldest", 1)
+			oldest := c.signInUsers("oldest", 1)
 			time.Sleep(4 * time.Hour)
-			users := slices.Concat(c.signInCrowd("user", 50), oldest)
+			users := slices.Concat(c.signInUsers("user", 50), oldest)
 			time.Sleep(40 * time.Minute)
 
 			resumeAt := time.Now().Add(pause)
 			if n := c.renewAtRate(users, 100); n != len(users) || !c.warnsOf("rate limiting") {
 				t.Errorf("%d unchecked renewals, warnings %v; want all %d unchecked and a rate limit warning",
-					n, c.present().Warnings(), len(users))
+					n, c.currentLeader().Warnings(), len(users))
 			}
 			if first := <-asked; first != "okta/oldest0" || !time.Now().Equal(resumeAt) {
 				t.Errorf("the first check was for %s, %v after the pause ended; want okta/oldest0 without delay",
@@ -183,7 +183,7 @@ func TestRateLimitPausesChecksAndOldestResumesFirst(t *testing.T) {
 	}
 }
 
-func TestRenewalsLeaveRateLimitToSignIns(t *testing.T) {
+func TestRenewalsLeaveProviderQuotaForSignIns(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -199,7 +199,7 @@ func TestRenewalsLeaveRateLimitToSignIns(t *testing.T) {
 			}
 			return nil
 		}
-		users := c.signInCrowd("user", 1500)
+		users := c.signInUsers("user", 1500)
 		time.Sleep(40 * time.Minute)
 		c.renewAtRate(users, 25)
 
@@ -224,7 +224,7 @@ func TestRenewalsLeaveRateLimitToSignIns(t *testing.T) {
 
 // The provider ends a user's sign-in if a refresh token is used twice. A deposed leader hands its new
 // tokens over. A killed leader cannot, so the users whose checks were in flight must sign in again.
-func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
+func TestLeaderChangeEndsOnlySignInsWithChecksInFlight(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		killed bool
@@ -234,7 +234,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
-				c.takes = 2 * time.Second
+				c.providerLatency = 2 * time.Second
 				ids, secrets := make([]string, 100), make([]string, 100)
 				signIn := func(i int) { ids[i], secrets[i] = c.signIn(fmt.Sprint("okta/user-", i), true) }
 				for i := range ids {
@@ -247,7 +247,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 					for i := range ids {
 						all.Go(func() {
 							for { // retry at the current leader, as a proxy does
-								_, err := c.present().Renew(t.Context(), ids[i], host, secrets[i])
+								_, err := c.currentLeader().Renew(t.Context(), ids[i], host, secrets[i])
 								if err == nil {
 									return
 								}
@@ -301,7 +301,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 	}
 }
 
-func TestRotatedTokenSurvivesTroubleAtLeader(t *testing.T) {
+func TestRotatedRefreshTokenSurvivesLeaderFailures(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		readOnly             time.Duration
@@ -315,9 +315,9 @@ func TestRotatedTokenSurvivesTroubleAtLeader(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
-				users := c.signInCrowd("user", 1)
+				users := c.signInUsers("user", 1)
 				time.Sleep(40 * time.Minute)
-				c.takes, c.unreadable, c.readOnlyUntil = 40*time.Second, tc.unreadable, time.Now().Add(tc.readOnly)
+				c.providerLatency, c.unreadable, c.readOnlyUntil = 40*time.Second, tc.unreadable, time.Now().Add(tc.readOnly)
 
 				c.renewAtRate(users, 1)
 				if tc.stepDown {
@@ -341,8 +341,8 @@ func TestLateAnswerDoesNotRestoreEndedSignIn(t *testing.T) {
 	for _, stepDown := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newCluster(t)
-			c.takes = 40 * time.Second
-			users := c.signInCrowd("user", 1)
+			c.providerLatency = 40 * time.Second
+			users := c.signInUsers("user", 1)
 			time.Sleep(40 * time.Minute)
 			c.renewAtRate(users, 1)
 
@@ -354,7 +354,7 @@ func TestLateAnswerDoesNotRestoreEndedSignIn(t *testing.T) {
 			}
 			time.Sleep(time.Minute)
 
-			if _, err := c.present().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
+			if _, err := c.currentLeader().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
 				t.Errorf("Renew of the deleted sign-in (leader stepped down: %v): got error %v, want ErrOver", stepDown, err)
 			}
 		})
@@ -365,18 +365,18 @@ func TestLostAnswerIsNotBlamedOnAccount(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		c.takes = time.Hour
-		users := c.signInCrowd("user", 1)
+		c.providerLatency = time.Hour
+		users := c.signInUsers("user", 1)
 		time.Sleep(40 * time.Minute)
 		for range 2 {
 			c.renewAtRate(users, 1)
 			time.Sleep(5 * time.Minute)
 		}
 
-		if _, err := c.present().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
+		if _, err := c.currentLeader().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("Renew after the provider refused the used token: got error %v, want ErrOver", err)
 		}
-		if all, err := c.present().LastSignIns(t.Context()); err != nil || len(all) != 1 || all[0].ProviderEndedAt != nil {
+		if all, err := c.currentLeader().LastSignIns(t.Context()); err != nil || len(all) != 1 || all[0].ProviderEndedAt != nil {
 			t.Errorf("LastSignIns = %v, error %v; want one sign-in without ProviderEndedAt", all, err)
 		}
 		if c.asksToReauthenticate(users[0].id) {
@@ -390,15 +390,15 @@ func TestShutdownFinishesRunningChecksAndDropsQueuedChecks(t *testing.T) {
 	for takes, want := range map[time.Duration]time.Duration{8 * time.Second: 5 * time.Second, time.Hour: 10 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newCluster(t)
-			c.takes = takes
-			users := c.signInCrowd("user", 100)
+			c.providerLatency = takes
+			users := c.signInUsers("user", 100)
 			time.Sleep(40 * time.Minute)
 			c.renewAtRate(users, 1000)
 
 			ctx, stop := context.WithCancel(t.Context())
 			stop()
 			began := time.Now()
-			if err := c.present().Run(ctx); err != nil || time.Since(began).Round(time.Second) != want {
+			if err := c.currentLeader().Run(ctx); err != nil || time.Since(began).Round(time.Second) != want {
 				t.Errorf("Run stopped after %v, want %v and no error; got error %v", time.Since(began), want, err)
 			}
 			c.wantCalls(32)
@@ -411,8 +411,8 @@ func TestShutdownFinishesRunningChecksAndDropsQueuedChecks(t *testing.T) {
 // Budget: 250 renewals a second, and none lost.
 func BenchmarkRenewals(b *testing.B) {
 	c := newCluster(b)
-	c.takes = time.Second
-	due := c.signInCrowd("user", 200_000)[:3000]
+	c.providerLatency = time.Second
+	due := c.signInUsers("user", 200_000)[:3000]
 	settings := *c.view.Config.Settings
 	settings.Session.Recheck = 0
 	c.view.Config.Settings = &settings

@@ -13,12 +13,12 @@ import (
 
 func (c *cluster) mustSweep() {
 	c.t.Helper()
-	if err := c.present().Sweep(c.t.Context()); err != nil {
+	if err := c.currentLeader().Sweep(c.t.Context()); err != nil {
 		c.t.Fatal(err)
 	}
 }
 
-func TestReportRevokesIdleUser(t *testing.T) {
+func TestProviderReportRevokesIdleUser(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c, ctx := newCluster(t), t.Context()
@@ -36,16 +36,16 @@ func TestReportRevokesIdleUser(t *testing.T) {
 		c.mustSweep()
 
 		for range 2 {
-			s := c.present()
+			s := c.currentLeader()
 			check("old address", s.EndLateSignIns(ctx, "okta", "ana@example.com"))
-			c.reads = 0
+			c.scanCount = 0
 			check("address", s.EndLateSignIns(ctx, "okta", "New@example.com"), ana)
 			check("subject", s.EndLateSignIns(ctx, "okta", "ana"), ana)
 			check("signal", s.EndSessions(ctx, "okta", signins.Who{Email: "new@example.com"}, ""), ana)
 			check("one session", s.EndSessions(ctx, "okta", signins.Who{Session: "s", Subject: ana}, ""))
 			check("another provider", s.EndLateSignIns(ctx, "entra", "ana", "new@example.com"))
-			if c.reads != 0 {
-				t.Errorf("full scans of the records = %d, want 0", c.reads)
+			if c.scanCount != 0 {
+				t.Errorf("full scans of the records = %d, want 0", c.scanCount)
 			}
 			c.elect(1)
 		}
@@ -53,7 +53,7 @@ func TestReportRevokesIdleUser(t *testing.T) {
 		c.mustSweep()
 		time.Sleep(signins.KnownFor)
 		c.mustSweep()
-		check("expired record", c.present().EndLateSignIns(ctx, "okta", "ana"))
+		check("expired record", c.currentLeader().EndLateSignIns(ctx, "okta", "ana"))
 	})
 }
 
@@ -72,14 +72,14 @@ func TestBulkDeactivationOfIdleUsersSucceeds(t *testing.T) {
 		c.mustSweep()
 
 		for i := range users {
-			if err := c.present().EndLateSignIns(t.Context(), "okta", fmt.Sprint("user-", i)); err != nil {
+			if err := c.currentLeader().EndLateSignIns(t.Context(), "okta", fmt.Sprint("user-", i)); err != nil {
 				t.Fatal(err)
 			}
 		}
 		if len(c.revoked) != 1001 || c.revoked[1000] != "okta/user-1005" {
 			t.Errorf("revocations = %d, want 1001: the limit of 1000 plus the zone editor", len(c.revoked))
 		}
-		if err := c.present().EndSessions(t.Context(), "okta", signins.Who{Subject: ana}, ""); err != nil {
+		if err := c.currentLeader().EndSessions(t.Context(), "okta", signins.Who{Subject: ana}, ""); err != nil {
 			t.Errorf("EndSessions after the bulk deactivation: got error %v, want none", err)
 		}
 	})

@@ -14,7 +14,7 @@ func (fixedSecret) Open(*keyring.Snapshot, string, string) ([]byte, error) {
 	return []byte("0123456789abcdef0123456789abcdef"), nil
 }
 
-func TestAReleasedSignInOpens(t *testing.T) {
+func TestSignInSealedByRelease02CanBeOpened(t *testing.T) {
 	t.Parallel()
 	const sealed = "L9F4jOrPJmJ-m2_mANJxaZUo5q7YDjP2l70H98UREmcdBI77EA" // in the format of release 0.2
 	view := &state.View{Keyring: &keyring.Snapshot{}}

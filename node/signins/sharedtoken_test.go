@@ -46,14 +46,14 @@ func (c dexCluster) exchange(subject string) *iapmeshv1.SignIn {
 
 func (c dexCluster) deliver(in *iapmeshv1.SignIn) *iapmeshv1.SignIn {
 	c.t.Helper()
-	if err := c.present().Keep(c.t.Context(), c.proxy, in); err != nil {
+	if err := c.currentLeader().Keep(c.t.Context(), c.proxy, in); err != nil {
 		c.t.Error(err)
 	}
 	return in
 }
 
 func (c dexCluster) renew(in *iapmeshv1.SignIn) (*iapmeshv1.RenewSessionResponse, error) {
-	return c.present().Renew(c.t.Context(), in.SessionId, host, signins.RenewalSecret(in.RenewalKey, host))
+	return c.currentLeader().Renew(c.t.Context(), in.SessionId, host, signins.RenewalSecret(in.RenewalKey, host))
 }
 
 // wantConfirmed waits until the next recheck is due, renews the sign-ins concurrently, and checks that the
@@ -92,7 +92,7 @@ func (scenarios dexScenarios) run(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				c := dexCluster{newCluster(t)}
-				c.neverRevokes, c.takes = true, 100*time.Millisecond
+				c.neverRevokes, c.providerLatency = true, 100*time.Millisecond
 				c.setPreset(resource.Dex)
 				laptop := c.deliver(c.exchange(ana))
 				time.Sleep(untilRecheck)
@@ -126,14 +126,14 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 		},
 		"sign-out of the newest browser": func(c dexCluster, laptop *iapmeshv1.SignIn) {
 			phone := c.deliver(c.exchange(ana))
-			c.present().End(c.t.Context(), phone.SessionId)
+			c.currentLeader().End(c.t.Context(), phone.SessionId)
 			c.wantConfirmed(laptop)
 			c.wantEnded(phone)
 		},
 		"sign-out and failing commits during a check": func(c dexCluster, laptop *iapmeshv1.SignIn) {
 			phone := c.deliver(c.exchange(ana))
 			c.intercept = func(string) error {
-				err := c.present().End(c.t.Context(), laptop.SessionId)
+				err := c.currentLeader().End(c.t.Context(), laptop.SessionId)
 				c.intercept, c.readOnlyUntil = nil, time.Now().Add(time.Second)
 				return err
 			}
@@ -156,16 +156,16 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 			phone := c.exchange(ana)
 			time.Sleep(time.Hour)
 			c.elect(1)
-			if got, err := c.renew(laptop); !fault.Is(err, fault.Unavailable) || len(c.present().Warnings()) > 0 {
+			if got, err := c.renew(laptop); !fault.Is(err, fault.Unavailable) || len(c.currentLeader().Warnings()) > 0 {
 				c.t.Errorf("Renew before the new sign-in is delivered = %v, error %v, warnings %v; want Unavailable and no warning",
-					got, err, c.present().Warnings())
+					got, err, c.currentLeader().Warnings())
 			}
 			c.wantConfirmed(laptop, c.deliver(phone))
 		},
 		"leader change during a slow check": func(c dexCluster, laptop *iapmeshv1.SignIn) {
 			phone := c.deliver(c.exchange(ana))
 			time.Sleep(untilRecheck)
-			c.takes = 50 * time.Second
+			c.providerLatency = 50 * time.Second
 			c.renew(laptop)
 			c.elect(1)
 			time.Sleep(30 * time.Second)
@@ -173,7 +173,7 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 
 			time.Sleep(5 * time.Minute)
 			synctest.Wait()
-			c.takes = 0
+			c.providerLatency = 0
 			c.wantConfirmed(phone, laptop)
 			if c.reused > 0 {
 				c.t.Error("both leaders used the same refresh token, want each token used once")
@@ -194,7 +194,7 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 	}.run(t)
 }
 
-func TestSharedTokenGrantsNothingElse(t *testing.T) {
+func TestSharedTokenDoesNotExtendOtherSignIns(t *testing.T) {
 	t.Parallel()
 	dexScenarios{
 		"a refusal ends all sign-ins for good": func(c dexCluster, laptop *iapmeshv1.SignIn) {
@@ -254,7 +254,7 @@ func TestSharedTokenGrantsNothingElse(t *testing.T) {
 			c.view.Keyring.Nodes[private.ID] = private
 			forged := c.exchange("okta/bob")
 			forged.Identity.Subject = ana
-			if err := c.present().Keep(c.t.Context(), private, forged); err != nil {
+			if err := c.currentLeader().Keep(c.t.Context(), private, forged); err != nil {
 				c.t.Fatal(err)
 			}
 			time.Sleep(untilRecheck)
@@ -268,13 +268,13 @@ func TestSharedTokenGrantsNothingElse(t *testing.T) {
 			c.wantConfirmed(phone)
 
 			phone.RenewalKey = ""
-			if err := c.present().Keep(c.t.Context(), c.proxy, phone); !fault.Is(err, fault.Invalid) {
+			if err := c.currentLeader().Keep(c.t.Context(), c.proxy, phone); !fault.Is(err, fault.Invalid) {
 				c.t.Errorf("Keep of a refresh token without a renewal key: got error %v, want Invalid", err)
 			}
 		},
 		"the token expires": func(c dexCluster, _ *iapmeshv1.SignIn) {
 			time.Sleep(resource.MaxSession)
-			if err := c.present().Sweep(c.t.Context()); err != nil || c.sessions() > 0 {
+			if err := c.currentLeader().Sweep(c.t.Context()); err != nil || c.sessions() > 0 {
 				c.t.Errorf("after Sweep: %d records left, error %v; want no records and no error", c.sessions(), err)
 			}
 		},

@@ -37,22 +37,22 @@ const (
 // fake identity provider that rotates the refresh token on each use, and ends the sign-in if a token is
 // reused.
 type cluster struct {
-	t       testing.TB
-	nodes   []*signins.SignIns
-	view    *state.View
-	viewMu  sync.RWMutex
-	secret  []byte
-	proxy   *keyring.Node
-	groups  []string // the groups that the provider returns for every user
-	takes   time.Duration
-	failing error // if set, every call to the provider fails with this error
+	t               testing.TB
+	nodes           []*signins.SignIns
+	view            *state.View
+	viewMu          sync.RWMutex
+	secret          []byte
+	proxy           *keyring.Node
+	groups          []string // the groups that the provider returns for every user
+	providerLatency time.Duration
+	providerError   error // if set, every call to the provider fails with this error
 
 	// intercept runs before each call of the provider, and can fail it. It may be nil.
 	intercept     func(subject string) error
 	readOnlyUntil time.Time // commits fail until then
 
-	reading time.Duration // how long a scan of all records takes
-	reads   int           // the number of scans of all records; guarded by mu
+	scanLatency time.Duration // how long a scan of all records takes
+	scanCount   int           // the number of scans of all records; guarded by mu
 
 	unreadable  bool // the provider's response cannot be parsed
 	interrupted bool // the provider's groups cannot be fetched
@@ -128,7 +128,7 @@ func newCluster(t testing.TB) *cluster {
 					return nil // the provider's response is lost with the process
 				}
 				control := &keyring.Node{ID: fmt.Sprint("ctl-", i), Roles: []keyring.Role{keyring.RoleControl}}
-				return c.present().Keep(ctx, control, in)
+				return c.currentLeader().Keep(ctx, control, in)
 			},
 		}))
 	}
@@ -153,7 +153,7 @@ func (c *cluster) elect(node int) {
 	c.term, c.leader, c.since = c.term+1, node, time.Now()
 }
 
-func (c *cluster) present() *signins.SignIns {
+func (c *cluster) currentLeader() *signins.SignIns {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.nodes[c.leader]
@@ -191,9 +191,9 @@ func (c *cluster) Record(_ context.Context, key string) ([]byte, error) {
 func (c *cluster) Records(context.Context) iter.Seq2[store.Entry, error] {
 	c.mu.Lock()
 	records := maps.Clone(c.records)
-	c.reads++
+	c.scanCount++
 	c.mu.Unlock()
-	<-time.After(c.reading)
+	<-time.After(c.scanLatency)
 
 	return func(yield func(store.Entry, error) bool) {
 		for _, key := range slices.Sorted(maps.Keys(records)) {
@@ -236,11 +236,11 @@ func (c *cluster) Refresh(ctx context.Context, _ *state.View, subject, token str
 
 	c.mu.Lock()
 	c.calls++
-	failing := c.failing
+	failing := c.providerError
 	c.mu.Unlock()
 
 	select {
-	case <-time.After(c.takes):
+	case <-time.After(c.providerLatency):
 	case <-ctx.Done():
 	}
 	if failing != nil {
@@ -312,7 +312,7 @@ func (c *cluster) signInAt(subject string, refreshToken bool, session string) (i
 		c.mu.Unlock()
 	}
 
-	if err := c.present().Keep(c.t.Context(), c.proxy, in); err != nil {
+	if err := c.currentLeader().Keep(c.t.Context(), c.proxy, in); err != nil {
 		c.t.Fatal(err)
 	}
 	return id, signins.RenewalSecret(key, host)
@@ -328,11 +328,11 @@ func (c *cluster) sessions() (n int) {
 	return n
 }
 
-func TestManyHostsAskTheProviderOnce(t *testing.T) {
+func TestConcurrentRenewalsCallProviderOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		c.takes, c.groups = time.Second, []string{"okta/finance"}
+		c.providerLatency, c.groups = time.Second, []string{"okta/finance"}
 		id, secret := c.signIn(ana, true)
 
 		for round := range 10 {
@@ -340,7 +340,7 @@ func TestManyHostsAskTheProviderOnce(t *testing.T) {
 			var all sync.WaitGroup
 			for range 20 {
 				all.Go(func() {
-					got, err := c.present().Renew(t.Context(), id, host, secret)
+					got, err := c.currentLeader().Renew(t.Context(), id, host, secret)
 					if err != nil || got.Unchecked || !slices.Equal(got.Identity.Groups, c.groups) {
 						t.Errorf("round %d: Renew = %v, error %v; want a checked renewal with the current groups", round, got, err)
 					}
@@ -355,7 +355,7 @@ func TestManyHostsAskTheProviderOnce(t *testing.T) {
 	})
 }
 
-func TestOnlyTheProvidersNoEndsASignIn(t *testing.T) {
+func TestOnlyProviderRefusalEndsSignInPermanently(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		answer error
@@ -376,15 +376,15 @@ func TestOnlyTheProvidersNoEndsASignIn(t *testing.T) {
 				id, secret := c.signIn(ana, true)
 				time.Sleep(tc.after)
 
-				c.failing = tc.answer
-				got, err := c.present().Renew(t.Context(), id, host, secret)
+				c.providerError = tc.answer
+				got, err := c.currentLeader().Renew(t.Context(), id, host, secret)
 				if over := fault.Is(err, fault.Unauthenticated); over != tc.over || !over && (err != nil || !got.Unchecked) {
 					t.Fatalf("Renew = %v, error %v; want Unauthenticated: %v, and an unchecked renewal otherwise", got, err, tc.over)
 				}
 
-				c.failing = nil
+				c.providerError = nil
 				time.Sleep(time.Minute)
-				_, err = c.present().Renew(t.Context(), id, host, secret)
+				_, err = c.currentLeader().Renew(t.Context(), id, host, secret)
 				if gone := errors.Is(err, signins.ErrOver); gone != fault.Is(tc.answer, fault.Unauthenticated) {
 					t.Errorf("Renew after the provider recovered: got error %v, want ErrOver only if the provider had refused the token",
 						err)
@@ -396,7 +396,7 @@ func TestOnlyTheProvidersNoEndsASignIn(t *testing.T) {
 
 // The provider has rotated the refresh token even if the rest of its response cannot be read. Using the old
 // token again would end the sign-in.
-func TestAnAnswerThatCannotBeReadCostsNoSignIn(t *testing.T) {
+func TestUnreadableProviderResponseKeepsNewRefreshToken(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -404,7 +404,7 @@ func TestAnAnswerThatCannotBeReadCostsNoSignIn(t *testing.T) {
 		time.Sleep(40 * time.Minute)
 
 		for _, c.unreadable = range []bool{true, true, false} {
-			got, err := c.present().Renew(t.Context(), id, host, secret)
+			got, err := c.currentLeader().Renew(t.Context(), id, host, secret)
 			if err != nil || got.Unchecked != c.unreadable {
 				t.Errorf("unreadable response %v: Renew = %v, error %v; want it unchecked only if unreadable",
 					c.unreadable, got, err)
@@ -418,7 +418,7 @@ func TestAnAnswerThatCannotBeReadCostsNoSignIn(t *testing.T) {
 	})
 }
 
-func TestWhatDoesNotProveASignInRenewsNothing(t *testing.T) {
+func TestRenewRejectsWrongSecretSessionOrHost(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -433,18 +433,18 @@ func TestWhatDoesNotProveASignInRenewsNothing(t *testing.T) {
 			"no session's id":         {"../" + id, secret},
 			"a session's id too long": {strings.Repeat("x", 1000), secret},
 		} {
-			if _, err := c.present().Renew(t.Context(), tc[0], host, tc[1]); !errors.Is(err, signins.ErrOver) {
+			if _, err := c.currentLeader().Renew(t.Context(), tc[0], host, tc[1]); !errors.Is(err, signins.ErrOver) {
 				t.Errorf("%s: Renew: got error %v, want ErrOver", name, err)
 			}
 		}
-		if _, err := c.present().Renew(t.Context(), id, "payroll.example.com", secret); !errors.Is(err, signins.ErrOver) {
+		if _, err := c.currentLeader().Renew(t.Context(), id, "payroll.example.com", secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("Renew with the cookie of another host: got error %v, want ErrOver", err)
 		}
 
-		if err := c.present().End(t.Context(), id); err != nil {
+		if err := c.currentLeader().End(t.Context(), id); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+		if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("Renew after the sign-out: got error %v, want ErrOver", err)
 		}
 
@@ -457,7 +457,7 @@ func TestWhatDoesNotProveASignInRenewsNothing(t *testing.T) {
 }
 
 // Only the mesh has the refresh token, so only the mesh can revoke it at the provider.
-func TestWhoeverEndsASessionEndsItsRefreshToken(t *testing.T) {
+func TestEndingSessionRevokesRefreshTokenAtProvider(t *testing.T) {
 	t.Parallel()
 	revoke := func(c *cluster, kind keyring.RevocationKind, value string) {
 		at := revision.Revision{Epoch: 1, Index: 9}
@@ -467,18 +467,18 @@ func TestWhoeverEndsASessionEndsItsRefreshToken(t *testing.T) {
 	}
 
 	for name, end := range map[string]func(c *cluster, id, secret string) error{
-		"the user signs out": func(c *cluster, id, _ string) error { return c.present().End(c.t.Context(), id) },
+		"the user signs out": func(c *cluster, id, _ string) error { return c.currentLeader().End(c.t.Context(), id) },
 		"an administrator ends the session": func(c *cluster, id, _ string) error {
 			revoke(c, keyring.RevokeSession, id)
-			return c.present().Sweep(c.t.Context())
+			return c.currentLeader().Sweep(c.t.Context())
 		},
 		"an administrator ends all sessions of the user": func(c *cluster, _, _ string) error {
 			revoke(c, keyring.RevokeSubject, ana)
-			return c.present().Sweep(c.t.Context())
+			return c.currentLeader().Sweep(c.t.Context())
 		},
 		"the browser of a revoked user comes first": func(c *cluster, id, secret string) error {
 			revoke(c, keyring.RevokeSubject, ana)
-			if _, err := c.present().Renew(c.t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+			if _, err := c.currentLeader().Renew(c.t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 				return err
 			}
 			return nil
@@ -511,20 +511,20 @@ func TestNewLeaderDoesNotEndALongIdleSignIn(t *testing.T) {
 		time.Sleep(6 * time.Hour) // beyond session.offline
 		c.elect(1)
 
-		if got, err := c.present().Renew(t.Context(), id, host, secret); err != nil || got.Unchecked {
+		if got, err := c.currentLeader().Renew(t.Context(), id, host, secret); err != nil || got.Unchecked {
 			t.Errorf("Renew just after the election = %v, error %v; want a checked renewal", got, err)
 		}
 	})
 }
 
-func TestASignInEnds(t *testing.T) {
+func TestRenewalStopsAfterRevocationOrExpiry(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		id, secret := c.signIn(ana, true)
 		browserOnly, itsSecret := c.signIn("okta/bob", false)
 		time.Sleep(40 * time.Minute)
-		if _, err := c.present().Renew(t.Context(), browserOnly, host, itsSecret); !errors.Is(err, signins.ErrAskBrowser) {
+		if _, err := c.currentLeader().Renew(t.Context(), browserOnly, host, itsSecret); !errors.Is(err, signins.ErrAskBrowser) {
 			t.Errorf("Renew without a refresh token: got error %v, want ErrAskBrowser", err)
 		}
 
@@ -534,7 +534,7 @@ func TestASignInEnds(t *testing.T) {
 		}{{keyring.NodeLeft, nil}, {keyring.NodeQuarantined, signins.ErrOver}, {keyring.NodeRevoked, signins.ErrOver}} {
 			ofNode, itsSecret := c.signIn(ana, true)
 			c.proxy.State = tc.proxy
-			if _, err := c.present().Renew(t.Context(), ofNode, host, itsSecret); !errors.Is(err, tc.want) {
+			if _, err := c.currentLeader().Renew(t.Context(), ofNode, host, itsSecret); !errors.Is(err, tc.want) {
 				t.Errorf("Renew of a sign-in from a node that is %s: got error %v, want %v", tc.proxy, err, tc.want)
 			}
 			c.proxy.State = keyring.NodeActive
@@ -547,7 +547,7 @@ func TestASignInEnds(t *testing.T) {
 		c.view = &state.View{Revision: at, Config: before.Config, Keyring: keyring.NewSnapshot(at, keyring.Contents{
 			Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{
 				keyring.RevokeSubject: {ana: &revoked}}})}
-		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+		if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("Renew for a revoked user: got error %v, want ErrOver", err)
 		}
 
@@ -557,24 +557,24 @@ func TestASignInEnds(t *testing.T) {
 		c.view = &state.View{Revision: at, Config: before.Config, Keyring: keyring.NewSnapshot(at, keyring.Contents{
 			Nodes: map[string]*keyring.Node{"px": {ID: "px", Roles: []keyring.Role{keyring.RoleProxy},
 				State: keyring.NodeRevoked, StateSince: time.Now()}}})}
-		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+		if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("Renew after the revocation of a proxy that may have seen the cookie: got error %v, want ErrOver", err)
 		}
 
 		c.view = before
 		id, secret = c.signIn(ana, true)
 		time.Sleep(12*time.Hour + time.Minute)
-		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+		if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("Renew after 12 hours: got error %v, want ErrOver", err)
 		}
-		if err := c.present().Sweep(t.Context()); err != nil || c.sessions() != 0 {
+		if err := c.currentLeader().Sweep(t.Context()); err != nil || c.sessions() != 0 {
 			t.Errorf("after Sweep: %d records left, error %v; want no records and no error", c.sessions(), err)
 		}
 	})
 }
 
 // A compromised proxy must not take over a sign-in from another proxy.
-func TestANodeCannotChangeAnothersSignIn(t *testing.T) {
+func TestProxyCannotOverwriteAnotherProxysSignIn(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -587,15 +587,15 @@ func TestANodeCannotChangeAnothersSignIn(t *testing.T) {
 			Identity:   signins.IdentityProto(identity.Identity{Subject: ana, Groups: []string{"okta/admins"}}),
 			SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now().Add(time.Second)),
 			Revision: state.RevisionProto(c.view.Revision), NodeId: "proxy-1"}
-		if err := c.present().Keep(t.Context(), thief, forged); !fault.Is(err, fault.Denied) {
+		if err := c.currentLeader().Keep(t.Context(), thief, forged); !fault.Is(err, fault.Denied) {
 			t.Errorf("Keep of another proxy's sign-in: got error %v, want Denied", err)
 		}
 
 		forged.SessionId = rand.Text()
-		if err := c.present().Keep(t.Context(), thief, forged); err != nil {
+		if err := c.currentLeader().Keep(t.Context(), thief, forged); err != nil {
 			t.Fatal(err)
 		}
-		got, err := c.present().Renew(t.Context(), forged.SessionId, host, signins.RenewalSecret(key, host))
+		got, err := c.currentLeader().Renew(t.Context(), forged.SessionId, host, signins.RenewalSecret(key, host))
 		if err != nil || got.NodeId != "proxy-2" {
 			t.Errorf("the sign-in is attributed to node %q (error %v), want its real sender proxy-2", got.GetNodeId(), err)
 		}

@@ -23,7 +23,7 @@ func TestNewLeaderAllocatesLittlePerUser(t *testing.T) {
 		for team := range 10 {
 			who.Groups = append(who.Groups, fmt.Sprint("okta/team-", team))
 		}
-		err := c.present().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: rand.Text(), Identity: who,
+		err := c.currentLeader().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: rand.Text(), Identity: who,
 			RenewalKey: rand.Text(), RefreshToken: rand.Text(), ProviderSession: rand.Text(),
 			Revision: state.RevisionProto(c.view.Revision), SignedInAt: now, CheckedAt: now})
 		if err != nil {
@@ -40,7 +40,7 @@ func TestNewLeaderAllocatesLittlePerUser(t *testing.T) {
 		perUser := testing.AllocsPerRun(1, func() {
 			node++
 			c.elect(node)
-			if found, err := c.present().Users(t.Context(), "okta", "7@example.com"); len(found) != 1 {
+			if found, err := c.currentLeader().Users(t.Context(), "okta", "7@example.com"); len(found) != 1 {
 				t.Errorf("Users = %v, error %v; want 1 user", found, err)
 			}
 		}) / users
@@ -58,11 +58,11 @@ func TestDeactivationWaitsForTheIndex(t *testing.T) {
 		c := newCluster(t)
 		c.signIn(ana, false)
 		c.elect(1)
-		c.reading = time.Second
-		go c.present().KnownUsers(t.Context()) // starts to load the directory
+		c.scanLatency = time.Second
+		go c.currentLeader().KnownUsers(t.Context()) // starts to load the directory
 		synctest.Wait()
 
-		err := c.present().EndSessions(t.Context(), "okta", signins.Who{Email: "ana@example.com"}, "left")
+		err := c.currentLeader().EndSessions(t.Context(), "okta", signins.Who{Email: "ana@example.com"}, "left")
 		if err != nil || !slices.Contains(c.revoked, ana) {
 			t.Errorf("EndSessions revoked %v with error %v, want ana revoked", c.revoked, err)
 		}

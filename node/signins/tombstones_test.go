@@ -28,13 +28,13 @@ func (c *cluster) pendingSignIn(user, previous string) *iapmeshv1.SignIn {
 func (c *cluster) deliver(all ...*iapmeshv1.SignIn) {
 	c.t.Helper()
 	for _, in := range all {
-		if err := c.present().Keep(c.t.Context(), c.proxy, in); err != nil {
+		if err := c.currentLeader().Keep(c.t.Context(), c.proxy, in); err != nil {
 			c.t.Fatal(err)
 		}
 	}
 }
 
-func TestLateSignInIsRevoked(t *testing.T) {
+func TestSignInDeliveredAfterLogoutIsRevoked(t *testing.T) {
 	t.Parallel()
 	type event func(context.Context, *signins.SignIns) error
 	deactivate := func(name string) event {
@@ -60,7 +60,7 @@ func TestLateSignInIsRevoked(t *testing.T) {
 				late, other := c.pendingSignIn("ana", browser), c.pendingSignIn("bob", "")
 				late.SignedInAt = state.Stamp(time.Now().Add(time.Hour)) // its proxy's clock is ahead
 				late.CheckedAt = late.SignedInAt
-				if err := happen(t.Context(), c.present()); err != nil {
+				if err := happen(t.Context(), c.currentLeader()); err != nil {
 					t.Fatal(err)
 				}
 				c.view.Revision.Index++
@@ -73,13 +73,13 @@ func TestLateSignInIsRevoked(t *testing.T) {
 				if !slices.Equal(c.revoked, []string{late.SessionId}) {
 					t.Errorf("revoked %v, want only %s", c.revoked, late.SessionId)
 				}
-				list, err := c.present().ListSessions(t.Context(), nil)
+				list, err := c.currentLeader().ListSessions(t.Context(), nil)
 				if err != nil || list.Total != 2 {
 					t.Errorf("ListSessions = %v, error %v; want the other two sessions", list, err)
 				}
 
 				time.Sleep(2 * time.Hour)
-				if err := c.present().Sweep(t.Context()); err != nil || c.sessions() != 0 {
+				if err := c.currentLeader().Sweep(t.Context()); err != nil || c.sessions() != 0 {
 					t.Errorf("after Sweep: %d records left, error %v; want no records and no error", c.sessions(), err)
 				}
 			})
@@ -92,7 +92,7 @@ func TestAnonymousLogoutsLeaveFewTombstones(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		for range 300 {
-			if err := c.present().EndSessions(t.Context(), "okta", signins.Who{Session: rand.Text()}, ""); err != nil {
+			if err := c.currentLeader().EndSessions(t.Context(), "okta", signins.Who{Session: rand.Text()}, ""); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -113,7 +113,7 @@ func TestRetriedSignOutRevokesOtherAccounts(t *testing.T) {
 
 		for _, result := range []error{fault.New(fault.Exhausted, "rate limit"), nil} {
 			var revoked []string
-			err := c.present().EndEarlier(t.Context(), first.SessionId, func(id string) error {
+			err := c.currentLeader().EndEarlier(t.Context(), first.SessionId, func(id string) error {
 				revoked = append(revoked, id)
 				return result
 			})
@@ -128,19 +128,19 @@ func TestTombstonesMoveToAnotherEngine(t *testing.T) {
 	t.Parallel()
 	from, to := newCluster(t), newCluster(t)
 	late := from.pendingSignIn("ana", "")
-	if err := from.present().EndLateSignIns(t.Context(), "okta", "ana"); err != nil {
+	if err := from.currentLeader().EndLateSignIns(t.Context(), "okta", "ana"); err != nil {
 		t.Fatal(err)
 	}
 
 	from.view.Keyring.Mesh.EngineEpoch = 2
-	records, err := from.present().Export(t.Context())
+	records, err := from.currentLeader().Export(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
 	for e := range records {
 		to.records[e.Key] = e.Value
 	}
-	if err := from.present().EndLateSignIns(t.Context(), "okta", "bob"); !fault.Is(err, fault.Unavailable) {
+	if err := from.currentLeader().EndLateSignIns(t.Context(), "okta", "bob"); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("EndLateSignIns after the export: got error %v, want Unavailable because the deactivation would be lost",
 			err)
 	}

@@ -14,7 +14,7 @@ import (
 )
 
 // Questions about who may access which route also cover users who are not currently signed in.
-func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
+func TestLastSignInIsKeptFor30Days(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -25,7 +25,7 @@ func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 
 		known := func() (subjects []string) {
 			t.Helper()
-			if err := c.present().Sweep(t.Context()); err != nil {
+			if err := c.currentLeader().Sweep(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 			for _, node := range c.nodes { // including the followers
@@ -51,10 +51,10 @@ func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 		}
 
 		time.Sleep(time.Hour)
-		if _, err := c.present().Renew(t.Context(), id, host, secret); err != nil { // the renewal fetches the groups from the provider
+		if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); err != nil { // the renewal fetches the groups from the provider
 			t.Fatal(err)
 		}
-		if err := c.present().End(t.Context(), id); err != nil {
+		if err := c.currentLeader().End(t.Context(), id); err != nil {
 			t.Fatal(err)
 		}
 
@@ -81,7 +81,7 @@ func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 	})
 }
 
-func TestGroupsAreRecordedAtASignInAndWhenTheyChange(t *testing.T) {
+func TestGroupsAreAuditedAtSignInAndOnChange(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -90,7 +90,7 @@ func TestGroupsAreRecordedAtASignInAndWhenTheyChange(t *testing.T) {
 		for _, groups := range [][]string{{"okta/finance"}, {"okta/finance"}, {"okta/eng"}} {
 			c.groups = groups
 			time.Sleep(time.Hour)
-			if _, err := c.present().Renew(t.Context(), id, host, secret); err != nil {
+			if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -108,13 +108,13 @@ func TestGroupsAreRecordedAtASignInAndWhenTheyChange(t *testing.T) {
 	})
 }
 
-func TestTheLastSignInSaysThatTheProviderHasEndedIt(t *testing.T) {
+func TestLastSignInRecordsEndingByProvider(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		want := func(after string, ended bool) {
 			t.Helper()
-			all, err := c.present().LastSignIns(t.Context())
+			all, err := c.currentLeader().LastSignIns(t.Context())
 			if err != nil || len(all) != 1 || (all[0].ProviderEndedAt != nil) != ended {
 				t.Errorf("after %s: LastSignIns = %v, error %v; want one sign-in, with ProviderEndedAt set: %v",
 					after, all, err, ended)
@@ -122,8 +122,8 @@ func TestTheLastSignInSaysThatTheProviderHasEndedIt(t *testing.T) {
 		}
 		renew := func(id, secret string, answer error) {
 			time.Sleep(time.Hour)
-			c.failing = answer
-			_, _ = c.present().Renew(t.Context(), id, host, secret) // other tests check its result
+			c.providerError = answer
+			_, _ = c.currentLeader().Renew(t.Context(), id, host, secret) // other tests check its result
 		}
 
 		laptop, laptopSecret := c.signIn(ana, true)
@@ -142,7 +142,7 @@ func TestTheLastSignInSaysThatTheProviderHasEndedIt(t *testing.T) {
 
 		c.signInAt(ana, true, "s1")
 		for _, who := range []signins.Who{{Session: "s1"}, {Subject: ana}} {
-			if err := c.present().EndSessions(t.Context(), "okta", who, "told"); err != nil {
+			if err := c.currentLeader().EndSessions(t.Context(), "okta", who, "told"); err != nil {
 				t.Fatal(err)
 			}
 			want(fmt.Sprintf("the end of %+v", who), who.Session == "")

@@ -23,7 +23,7 @@ import (
 type filler struct{ n int }
 
 // enumValues holds a valid value for each enumeration type.
-var words = map[reflect.Type]string{
+var enumValues = map[reflect.Type]string{
 	reflect.TypeFor[keyring.Role]():           string(keyring.RoleAggregator),
 	reflect.TypeFor[keyring.AdminRole]():      string(keyring.Operator),
 	reflect.TypeFor[keyring.KeyState]():       string(keyring.KeyRetiring),
@@ -69,7 +69,7 @@ func (f *filler) fill(t *testing.T, v reflect.Value) {
 
 	switch v.Kind() {
 	case reflect.String:
-		if word, ok := words[v.Type()]; ok {
+		if word, ok := enumValues[v.Type()]; ok {
 			v.SetString(word)
 			return
 		}
@@ -124,7 +124,7 @@ func sameRecord(t *testing.T, what string, got, want any) {
 	}
 }
 
-func TestNoRecordLosesAField(t *testing.T) {
+func TestKeyringRecordsRoundTripThroughProtobuf(t *testing.T) {
 	t.Parallel()
 	key := filled[keyring.Key](t)
 	gotKey, err := state.KeyOf(unmarshal(t, state.PutKey(key), &iapmeshv1.ProvisioningKey{}))
@@ -168,7 +168,7 @@ func TestNoRecordLosesAField(t *testing.T) {
 
 // Zero values must stay zero: a zero time must not become 1970, and an empty state must not become the
 // first enum value.
-func TestZeroStaysZero(t *testing.T) {
+func TestZeroValuesSurviveRoundTrip(t *testing.T) {
 	t.Parallel()
 	public := make(ed25519.PublicKey, ed25519.PublicKeySize)
 	key, err := state.KeyOf(state.KeyProto(&keyring.Key{PublicKey: public}))
@@ -184,7 +184,7 @@ func TestZeroStaysZero(t *testing.T) {
 }
 
 // An enum value that this version does not know becomes the empty string, which no lifecycle accepts.
-func TestUnknownWordsAreNoWords(t *testing.T) {
+func TestUnknownEnumValuesAreDropped(t *testing.T) {
 	t.Parallel()
 	if s := state.NodeStateOf(99); s != "" || (&keyring.Node{State: s}).Trusted() {
 		t.Errorf("NodeStateOf(99) = %q, want an empty, untrusted state", s)
@@ -195,7 +195,7 @@ func TestUnknownWordsAreNoWords(t *testing.T) {
 	}
 }
 
-func TestRecordsThatCannotBeTrustedAreRefused(t *testing.T) {
+func TestMalformedKeyAndNodeRecordsAreRejected(t *testing.T) {
 	t.Parallel()
 	if _, err := state.KeyOf(&iapmeshv1.ProvisioningKey{PublicKey: make([]byte, 31)}); err == nil {
 		t.Error("KeyOf accepted a public key of 31 bytes, want an error")
@@ -219,7 +219,7 @@ func authority(t testing.TB) *keyring.Authority {
 	return &a
 }
 
-func TestAuthorityComesBack(t *testing.T) {
+func TestAuthorityRoundTripsThroughProtobuf(t *testing.T) {
 	t.Parallel()
 	at := time.Unix(1_700_000_000, 0).UTC()
 	first, firstKey, err := keyring.NewAuthority(nil, at, "mesh.test")
@@ -244,7 +244,7 @@ func TestAuthorityComesBack(t *testing.T) {
 		!got.CrossCertificates[0].Equal(a.CrossCertificates[0]) {
 		t.Fatalf("AuthorityOf = %+v, error %v; want the same certificate and cross certificate", got, err)
 	}
-	sameRecord(t, "authority", bare(got), bare(a))
+	sameRecord(t, "authority", withoutCertificates(got), withoutCertificates(a))
 
 	for name, p := range map[string]*iapmeshv1.Authority{
 		"a certificate":       {Serial: "1", Certificate: []byte("x")},
@@ -258,13 +258,13 @@ func TestAuthorityComesBack(t *testing.T) {
 
 // withoutCertificates returns a copy of an authority without its certificates, which are compared
 // separately.
-func bare(a *keyring.Authority) keyring.Authority {
+func withoutCertificates(a *keyring.Authority) keyring.Authority {
 	b := *a
 	b.Certificate, b.CrossCertificates = nil, nil
 	return b
 }
 
-func TestTheGossipRingComesBack(t *testing.T) {
+func TestGossipRingRoundTripsThroughProtobuf(t *testing.T) {
 	t.Parallel()
 	for _, phase := range []keyring.RingPhase{keyring.RingStable, keyring.RingInstall, keyring.RingUse} {
 		ring := filled[keyring.GossipRing](t)

@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestWhatANewerReleaseWroteIsNotInForce(t *testing.T) {
+func TestUnknownStateFromNewerReleaseIsNotAcknowledged(t *testing.T) {
 	t.Parallel()
 	spec := []byte(`{"kind":"Zone","name":"a","planet":"mars"}`)
 	hash := resource.HashOf(resource.Ref{Kind: "Zone", Name: "a"}, spec)
@@ -63,9 +63,9 @@ func TestWhatANewerReleaseWroteIsNotInForce(t *testing.T) {
 	}
 }
 
-func TestANewerFormatStopsTheNode(t *testing.T) {
+func TestNewerStateFormatStopsSource(t *testing.T) {
 	t.Parallel()
-	changes := make(script, 1)
+	changes := make(scriptedStore, 1)
 	entries := []store.Entry{entryOf(t, state.PathFormat, &iapmeshv1.StateFormat{Version: feature.Format + 1}),
 		state.PutMesh(mesh)}
 	changes <- store.Change{Revision: store.Revision{Epoch: 1, Index: 1}, Reset: true, Entries: entries}
@@ -98,7 +98,7 @@ func with99[M proto.Message](m M, value byte) M {
 	return m
 }
 
-func TestKeepUnknown(t *testing.T) {
+func TestKeepUnknownPreservesFieldsOfNewerReleases(t *testing.T) {
 	t.Parallel()
 	type (
 		key       = iapmeshv1.ProvisioningKey

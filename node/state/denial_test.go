@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
+func TestSignedDenialsApplyBeforeTheyAreCommitted(t *testing.T) {
 	t.Parallel()
 	at := time.Unix(1_700_000_000, 0)
 	admin := func(id string) *keyring.Admin {

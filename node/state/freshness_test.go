@@ -27,7 +27,7 @@ func wantAge(t *testing.T, f *state.Freshness, what string, age time.Duration, k
 	}
 }
 
-func TestAgeCountsFromTheQuestion(t *testing.T) {
+func TestViewAgeCountsFromTimeOfFreshnessQuery(t *testing.T) {
 	t.Parallel()
 	source, c := newTestSource(t), &clock{noon}
 	f := state.NewFreshness(source.source, c.now)
@@ -55,7 +55,7 @@ func TestAgeCountsFromTheQuestion(t *testing.T) {
 }
 
 // Even if the view lags by more answers than Freshness remembers, its age must become known.
-func TestAViewThatAlwaysLagsKnowsItsAge(t *testing.T) {
+func TestAgeOfPermanentlyLaggingViewIsKnown(t *testing.T) {
 	t.Parallel()
 	source, c := newTestSource(t), &clock{noon}
 	f := state.NewFreshness(source.source, c.now)
@@ -71,13 +71,13 @@ func TestAViewThatAlwaysLagsKnowsItsAge(t *testing.T) {
 	wantAge(t, f, "the first answer met", 199*time.Second, true)
 }
 
-func TestAgeAcrossARestart(t *testing.T) {
+func TestViewAgeIsRestoredAfterRestart(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		back  time.Duration // the time from saving to the restart
-		view  uint64        // the index of the latest revision on disk
-		age   time.Duration
-		known bool
+		downtime time.Duration // the time from saving to the restart
+		view     uint64        // the index of the latest revision on disk
+		age      time.Duration
+		known    bool
 	}{
 		"at once":                    {0, 2, time.Minute, true},
 		"a week off":                 {7 * 24 * time.Hour, 2, 7*24*time.Hour + time.Minute, true},
@@ -98,7 +98,7 @@ func TestAgeAcrossARestart(t *testing.T) {
 			before.Answered(noon, at(2), 0)
 			saved := before.Save()
 
-			w2, c2 := newTestSource(t), &clock{c.Add(tc.back)}
+			w2, c2 := newTestSource(t), &clock{c.Add(tc.downtime)}
 			after := state.NewFreshness(w2.source, c2.now)
 			if err := after.Restore(saved); err != nil {
 				t.Fatal(err)
@@ -113,7 +113,7 @@ func TestAgeAcrossARestart(t *testing.T) {
 	}
 }
 
-func TestASavedAgeThatIsWrongCountsForNothing(t *testing.T) {
+func TestInvalidSavedAgeIsIgnored(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	source.send(true, state.PutMesh(mesh))
@@ -140,7 +140,7 @@ func TestASavedAgeThatIsWrongCountsForNothing(t *testing.T) {
 	}
 }
 
-func TestAViewAgesWhileTheMachineSleeps(t *testing.T) {
+func TestViewAgesWhileMachineIsSuspended(t *testing.T) {
 	t.Parallel()
 	source, c := newTestSource(t), clocktest.New()
 	source.send(true, state.PutMesh(mesh))

@@ -11,7 +11,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAMembershipIsActiveWhileOneSessionHasIt(t *testing.T) {
+func TestMembershipIsActiveIfAnySessionHasRequesterGroup(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("mesh.yaml", []byte(`
 {kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
@@ -45,7 +45,7 @@ func TestAMembershipIsActiveWhileOneSessionHasIt(t *testing.T) {
 	}
 }
 
-func TestAMembershipCountsAsApprovedByEachOfItsApprovers(t *testing.T) {
+func TestApprovedByFindsMembershipsOfEachApprover(t *testing.T) {
 	t.Parallel()
 	now := time.Unix(1e9, 0)
 	request := func(id, user, approver string, left time.Duration) *iapmeshv1.AccessRequest {

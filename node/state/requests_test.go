@@ -16,7 +16,7 @@ import (
 
 // Creating a mesh from a snapshot, a recovery and a store migration all rewrite every record in a later
 // epoch. The test also checks that users without a membership cost no allocations.
-func TestAMembershipCountsOnlyInItsEpochAndCostsOthersNothing(t *testing.T) { //nolint:paralleltest // it counts allocations
+func TestMembershipIsValidOnlyInItsEpoch(t *testing.T) { //nolint:paralleltest // it counts allocations
 	now := time.Now()
 	ana := identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"}}
 	bob := identity.Identity{Subject: "okta/bob", Groups: ana.Groups}
@@ -41,7 +41,7 @@ func TestAMembershipCountsOnlyInItsEpochAndCostsOthersNothing(t *testing.T) { //
 	}
 }
 
-func TestTheBlockOfAnAddressEndsItsMemberships(t *testing.T) {
+func TestBlockingEmailAddressVoidsItsAccessRequests(t *testing.T) {
 	t.Parallel()
 	at := store.Revision{Epoch: 1, Index: 1}
 	request := state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: "1", Group: "root", Epoch: 1,

@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestARestorationLosesNoField(t *testing.T) {
+func TestRestorationRoundTripsThroughProtobuf(t *testing.T) {
 	t.Parallel()
 	r := filled[keyring.Restoration](t)
 	r.List.Admins = nil // the current administrators, which are never stored
@@ -25,7 +25,7 @@ func TestARestorationLosesNoField(t *testing.T) {
 
 // A restoration record that cannot be understood keeps the mesh closed. Only an operator's confirmation
 // opens it.
-func TestTheGateIsShutUnlessConfirmed(t *testing.T) {
+func TestMeshStaysClosedUntilRestoreIsConfirmed(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	v := source.send(true, state.PutMesh(mesh))
@@ -51,7 +51,7 @@ func TestTheGateIsShutUnlessConfirmed(t *testing.T) {
 
 // Once a restore has been proved to a node, its views from before the restore stay closed until it follows
 // the restored state.
-func TestAnAnnouncedRestorationShutsOlderViews(t *testing.T) {
+func TestAnnouncedRestoreClosesOlderViews(t *testing.T) {
 	t.Parallel()
 	shown := 0
 	source := newTestSource(t, func(*state.View) { shown++ })
@@ -83,7 +83,7 @@ func TestAnAnnouncedRestorationShutsOlderViews(t *testing.T) {
 
 // Every record of a snapshot is sent once and in order, in messages of at most 1 MiB. A larger record gets
 // its own message.
-func TestSendEntries(t *testing.T) {
+func TestSendEntriesSplitsSnapshotIntoMessages(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		sizes []int // the sizes of the values, in KiB

@@ -24,9 +24,9 @@ import (
 )
 
 // scriptedStore is a fake store whose Watch yields the changes that the test sends.
-type script chan store.Change
+type scriptedStore chan store.Change
 
-func (s script) Watch(ctx context.Context, _ store.Revision) iter.Seq2[store.Change, error] {
+func (s scriptedStore) Watch(ctx context.Context, _ store.Revision) iter.Seq2[store.Change, error] {
 	return func(yield func(store.Change, error) bool) {
 		for {
 			select {
@@ -49,14 +49,14 @@ func (s script) Watch(ctx context.Context, _ store.Revision) iter.Seq2[store.Cha
 // testSource is a state.Source that follows a scriptedStore.
 type testSource struct {
 	t      testing.TB
-	store  script
+	store  scriptedStore
 	source *state.Source
 	index  uint64
 }
 
 func newTestSource(t testing.TB, onView ...func(*state.View)) *testSource {
 	t.Helper()
-	source := &testSource{t: t, store: make(script)}
+	source := &testSource{t: t, store: make(scriptedStore)}
 	source.source = state.NewSource(source.store, slog.New(slog.DiscardHandler), onView...)
 
 	ctx, cancel := context.WithCancel(context.Background())
@@ -122,7 +122,7 @@ func zone(t testing.TB, name string) (store.Entry, *iapmeshv1.ManifestEntry) {
 		&iapmeshv1.ManifestEntry{Kind: d.Ref().Kind, Name: d.Ref().Name, Hash: d.Hash[:]}
 }
 
-func TestNoViewBeforeThereIsAMesh(t *testing.T) {
+func TestNoViewIsPublishedBeforeMeshRecordExists(t *testing.T) {
 	t.Parallel()
 	var shown []*state.View
 	source := newTestSource(t, func(v *state.View) { shown = append(shown, v) })
@@ -143,7 +143,7 @@ func TestNoViewBeforeThereIsAMesh(t *testing.T) {
 	}
 }
 
-func TestAViewNeverChanges(t *testing.T) {
+func TestPublishedViewIsImmutable(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	n := node(1, "eu")
@@ -173,7 +173,7 @@ func TestAViewNeverChanges(t *testing.T) {
 	}
 }
 
-func TestWhatIsNotUnderstoodRefuses(t *testing.T) {
+func TestDamagedRecordsFailClosed(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	n := node(1, "eu")
@@ -209,7 +209,7 @@ func TestWhatIsNotUnderstoodRefuses(t *testing.T) {
 }
 
 // A revocation applies to the subject in its store key, regardless of the record's content.
-func TestARevocationsPathCounts(t *testing.T) {
+func TestRevocationAppliesToSubjectInItsKey(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	e := state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "other"})
@@ -221,7 +221,7 @@ func TestARevocationsPathCounts(t *testing.T) {
 	}
 }
 
-func TestAManifestThatCannotBeInForceLeavesTheFormerOne(t *testing.T) {
+func TestInvalidManifestKeepsPreviousConfiguration(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	blob, entry := zone(t, "a")
@@ -268,7 +268,7 @@ func TestAManifestThatCannotBeInForceLeavesTheFormerOne(t *testing.T) {
 	}
 }
 
-func TestABlobUnderAnothersHashIsNone(t *testing.T) {
+func TestBlobWithWrongHashCountsAsMissing(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	blob, entry := zone(t, "a")
@@ -283,7 +283,7 @@ func TestABlobUnderAnothersHashIsNone(t *testing.T) {
 }
 
 // Concurrent readers must see complete views, in revision order.
-func TestReadersAndTheFollower(t *testing.T) {
+func TestConcurrentReadersSeeConsistentViews(t *testing.T) {
 	t.Parallel()
 	var seen []revision.Revision
 	source := newTestSource(t, func(v *state.View) { seen = append(seen, v.Revision) })
@@ -328,7 +328,7 @@ func TestReadersAndTheFollower(t *testing.T) {
 	}
 }
 
-func TestWaitEndsWithItsContext(t *testing.T) {
+func TestWaitRevisionReturnsWhenContextIsCanceled(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -339,9 +339,9 @@ func TestWaitEndsWithItsContext(t *testing.T) {
 	}
 }
 
-func TestRunEndsWithTheStore(t *testing.T) {
+func TestRunFailsWhenStoreCloses(t *testing.T) {
 	t.Parallel()
-	s := make(script)
+	s := make(scriptedStore)
 	close(s)
 	if err := state.NewSource(s, slog.New(slog.DiscardHandler)).Run(t.Context()); !fault.Is(err,
 		fault.Unavailable) {
@@ -396,7 +396,7 @@ func confirmed(value []byte) bool {
 
 // A status override applies until the replicated node record is at least as new, or until the override is
 // cleared.
-func TestAStatusOverride(t *testing.T) {
+func TestStatusOverrideAppliesUntilRecordCatchesUp(t *testing.T) {
 	t.Parallel()
 	start := time.Date(2026, 11, 25, 12, 0, 0, 0, time.UTC)
 	source := newTestSource(t)
@@ -407,51 +407,51 @@ func TestAStatusOverride(t *testing.T) {
 	}
 
 	id, epoch := node(1, "eu").ID, uint64(0)
-	tell := func(s keyring.NodeState, minute int) {
+	override := func(s keyring.NodeState, minute int) {
 		source.source.OverrideStatus(&state.MembershipStatus{Node: id, State: s, Reason: "odd",
 			Since: start.Add(time.Duration(minute) * time.Minute), Epoch: epoch})
 	}
-	is := func(when string, want keyring.NodeState) {
+	wantState := func(when string, want keyring.NodeState) {
 		t.Helper()
 		if n := source.source.Load().Keyring.Nodes[id]; n.State != want {
 			t.Errorf("%s: node state = %s, want %s", when, n.State, want)
 		}
 	}
 
-	tell(keyring.NodeQuarantined, 2) // the override that the node received before its restart
+	override(keyring.NodeQuarantined, 2) // the override that the node received before its restart
 	source.send(true, state.PutMesh(mesh), record(keyring.NodeActive, 1))
-	is("told before the first view", keyring.NodeQuarantined)
+	wantState("told before the first view", keyring.NodeQuarantined)
 	source.send(false, state.PutNode(node(2, "us")))
-	is("a view of one who is behind", keyring.NodeQuarantined)
+	wantState("a view of one who is behind", keyring.NodeQuarantined)
 	source.send(false, record(keyring.NodeActive, 4))
-	is("released, and followed", keyring.NodeActive)
+	wantState("released, and followed", keyring.NodeActive)
 
 	epoch = 1
-	tell(keyring.NodeQuarantined, 3)
-	is("told by a control node that is behind", keyring.NodeActive)
-	tell(keyring.NodeQuarantined, 5)
-	is("told again", keyring.NodeQuarantined)
-	tell(keyring.NodeRevoked, 6)
-	is("and worse", keyring.NodeRevoked)
+	override(keyring.NodeQuarantined, 3)
+	wantState("told by a control node that is behind", keyring.NodeActive)
+	override(keyring.NodeQuarantined, 5)
+	wantState("told again", keyring.NodeQuarantined)
+	override(keyring.NodeRevoked, 6)
+	wantState("and worse", keyring.NodeRevoked)
 
 	source.source.Announce(&keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: 2},
 		Phase: keyring.RestorationAwaiting})
-	is("and of a restoration", keyring.NodeRevoked)
+	wantState("and of a restoration", keyring.NodeRevoked)
 	source.source.OverrideStatus(nil)
-	is("a leader trusts it", keyring.NodeActive)
+	wantState("a leader trusts it", keyring.NodeActive)
 
-	tell(keyring.NodeQuarantined, 7)
+	override(keyring.NodeQuarantined, 7)
 	at := store.Revision{Epoch: 2, Index: 1}
 	source.store <- store.Change{Revision: at, Reset: true,
 		Entries: []store.Entry{state.PutMesh(mesh), record(keyring.NodeActive, 1)}}
 	if _, err := source.source.WaitRevision(t.Context(), at); err != nil {
 		t.Fatal(err)
 	}
-	is("restored", keyring.NodeActive)
+	wantState("restored", keyring.NodeActive)
 
 	source.source.OverrideStatus(&state.MembershipStatus{Node: id, State: keyring.NodeQuarantined,
 		Since: start.Add(time.Hour), Epoch: 1})
-	is("told by what was kept of before", keyring.NodeActive)
+	wantState("told by what was kept of before", keyring.NodeActive)
 }
 
 func TestStatusOverrideIsOrderedByRevision(t *testing.T) {

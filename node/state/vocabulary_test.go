@@ -67,7 +67,7 @@ func rowsAfter(release string) feature.Table {
 	return slices.DeleteFunc(feature.All(), func(f feature.Feature) bool { return slices.Contains(released, f.Name) })
 }
 
-func TestAMissingRowIsFound(t *testing.T) {
+func TestFeatureCheckDetectsMissingOrMisspeltRow(t *testing.T) {
 	t.Parallel()
 	for term, row := range map[string]feature.Feature{
 		"resource Route.affinity": {Resources: []string{"Route.affinity"}},

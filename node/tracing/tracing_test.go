@@ -35,13 +35,13 @@ func withRatio(ratio float64) *tracing.Tracer {
 }
 
 // forwardedHeaders returns the trace context headers that an application would receive.
-func passOn(t *tracing.Tracer, caller tracing.Caller, h http.Header) http.Header {
+func forwardedHeaders(t *tracing.Tracer, caller tracing.Caller, h http.Header) http.Header {
 	out := h.Clone()
 	tracing.Inject(t.Start(h, caller, time.Now()), out)
 	return out
 }
 
-func TestATraceContextCountsAsFarAsItsCallerIsTrusted(t *testing.T) {
+func TestTraceContextIsHonoredByCallerTrustLevel(t *testing.T) {
 	t.Parallel()
 	long := "a=" + strings.Repeat("x", 254) + "\nb=" + strings.Repeat("x", 253) // 512 bytes with the comma
 
@@ -50,7 +50,7 @@ func TestATraceContextCountsAsFarAsItsCallerIsTrusted(t *testing.T) {
 		ratio              float64
 		parent, state      string // header values, one per line
 		continued, samples bool
-		passed             string
+		wantState          string
 	}{
 		"anonymous asks":         {tracing.Anonymous, 0, sampled, "a=1", false, false, ""},
 		"anonymous hides":        {tracing.Anonymous, 1, unsampled, "a=1", false, true, ""},
@@ -65,13 +65,13 @@ func TestATraceContextCountsAsFarAsItsCallerIsTrusted(t *testing.T) {
 		"a node has sampled":     {tracing.OtherNode, 0, sampled, "a=1", true, true, "a=1"},
 		"a node has not":         {tracing.OtherNode, 1, unsampled, "", true, false, ""},
 	} {
-		out := passOn(withRatio(tc.ratio), tc.caller, http.Header{"Traceparent": strings.Split(tc.parent, "\n"),
+		out := forwardedHeaders(withRatio(tc.ratio), tc.caller, http.Header{"Traceparent": strings.Split(tc.parent, "\n"),
 			"Tracestate": strings.Split(tc.state, "\n")})
 		parent, state := strings.Join(out["Traceparent"], "\n"), strings.Join(out["Tracestate"], "\n")
-		if len(parent) != len(sampled) || strings.Contains(parent, "00f067aa0ba902b7") || state != tc.passed ||
+		if len(parent) != len(sampled) || strings.Contains(parent, "00f067aa0ba902b7") || state != tc.wantState ||
 			strings.Contains(parent, theirTrace) != tc.continued || (parent[54]&1 == 1) != tc.samples {
 			t.Errorf("%s: the application gets traceparent %q and tracestate %q; want a new span ID, trace continued %v, sampled %v and tracestate %q",
-				name, parent, state, tc.continued, tc.samples, tc.passed)
+				name, parent, state, tc.continued, tc.samples, tc.wantState)
 		}
 	}
 }
@@ -113,7 +113,7 @@ func FuzzTraceContext(f *testing.F) {
 	valid := regexp.MustCompile(`^00-[0-9a-f]{32}-[0-9a-f]{16}-0[0-3] [ -~]{0,512}$`)
 	tracer := withRatio(0.5)
 	f.Fuzz(func(t *testing.T, parent, state string) {
-		out := passOn(tracer, tracing.Authenticated, http.Header{"Traceparent": {parent}, "Tracestate": {state}})
+		out := forwardedHeaders(tracer, tracing.Authenticated, http.Header{"Traceparent": {parent}, "Tracestate": {state}})
 		if got := out.Get("Traceparent") + " " + out.Get("Tracestate"); !valid.MatchString(got) {
 			t.Errorf("the application gets the trace context %q, want a well-formed one", got)
 		}
@@ -121,7 +121,7 @@ func FuzzTraceContext(f *testing.F) {
 }
 
 // runningTracer is a started tracer that samples every request.
-type running struct {
+type runningTracer struct {
 	*tracing.Tracer
 	t        *testing.T
 	registry *prometheus.Registry
@@ -129,9 +129,9 @@ type running struct {
 	stop     func()
 }
 
-func run(t *testing.T, c tracing.Config) *running {
+func run(t *testing.T, c tracing.Config) *runningTracer {
 	t.Helper()
-	r := &running{t: t, registry: prometheus.NewRegistry()}
+	r := &runningTracer{t: t, registry: prometheus.NewRegistry()}
 	c.SampleRatio = 1
 	r.Tracer = tracing.New(c, tracing.Node{Registerer: r.registry,
 		Logger: slog.New(slog.NewTextHandler(&r.log, nil))})
@@ -149,13 +149,13 @@ func run(t *testing.T, c tracing.Config) *running {
 	return r
 }
 
-func (r *running) requests(n int) {
+func (r *runningTracer) requests(n int) {
 	for range n {
 		r.Start(nil, tracing.Anonymous, time.Now()).End()
 	}
 }
 
-func (r *running) spans(result string) int {
+func (r *runningTracer) spans(result string) int {
 	families, _ := r.registry.Gather()
 	for _, m := range families[0].Metric {
 		if m.Label[0].GetValue() == result {
@@ -165,7 +165,7 @@ func (r *running) spans(result string) int {
 	return -1
 }
 
-func (r *running) await(result string, n int) {
+func (r *runningTracer) await(result string, n int) {
 	r.t.Helper()
 	poll := time.NewTicker(10 * time.Millisecond)
 	defer poll.Stop()
@@ -183,7 +183,7 @@ func write(t *testing.T, path string, data []byte) {
 	}
 }
 
-func TestTheTokenIsReadAgainAndIsNotLogged(t *testing.T) {
+func TestCollectorTokenIsReloadedAndNeverLogged(t *testing.T) {
 	t.Parallel()
 	var collector otlp.Collector
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -222,7 +222,7 @@ func TestTheTokenIsReadAgainAndIsNotLogged(t *testing.T) {
 	}
 }
 
-func TestTheLastSpansAreSentAtTheEnd(t *testing.T) {
+func TestPendingSpansAreFlushedOnStop(t *testing.T) {
 	t.Parallel()
 	var collector otlp.Collector
 	server := httptest.NewServer(&collector)
@@ -237,15 +237,15 @@ func TestTheLastSpansAreSentAtTheEnd(t *testing.T) {
 	}
 }
 
-func TestNobodyWaitsForACollectorThatHangs(t *testing.T) {
+func TestHangingCollectorBlocksNeitherRequestsNorStop(t *testing.T) {
 	t.Parallel()
-	called, over := make(chan struct{}, 100), make(chan struct{})
+	called, testDone := make(chan struct{}, 100), make(chan struct{})
 	server := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 		called <- struct{}{}
-		<-over
+		<-testDone
 	}))
 	t.Cleanup(server.Close)
-	defer close(over)
+	defer close(testDone)
 
 	tracer := run(t, tracing.Config{OTLP: server.URL})
 	tracer.requests(1)

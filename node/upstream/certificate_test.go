@@ -47,7 +47,7 @@ func certificate(t *testing.T, issuer *tls.Certificate, change func(*x509.Certif
 	return out
 }
 
-func TestACertificateWithoutAHostCountsOnlyIfItIsInCA(t *testing.T) {
+func TestCertificateWithoutHostNameMustItselfBeInCA(t *testing.T) {
 	t.Parallel()
 	plain := func(*x509.Certificate) {}
 	named := func(c *x509.Certificate) { c.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)} }
@@ -58,8 +58,8 @@ func TestACertificateWithoutAHostCountsOnlyIfItIsInCA(t *testing.T) {
 	appended.Certificate = append(appended.Certificate, own.Leaf.Raw)
 
 	for name, tc := range map[string]struct {
-		shown, trusted *tls.Certificate
-		failure        string
+		presented, trusted *tls.Certificate
+		failure            string
 	}{
 		"self-signed":              {own, own, ""},
 		"issued, and itself in ca": {issued, issued, ""},
@@ -74,8 +74,8 @@ func TestACertificateWithoutAHostCountsOnlyIfItIsInCA(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := httptest.NewUnstartedServer(http.HandlerFunc(protocol))
-			s.TLS, s.Config.ErrorLog = &tls.Config{Certificates: []tls.Certificate{*tc.shown}}, log.New(io.Discard, "", 0)
+			s := httptest.NewUnstartedServer(http.HandlerFunc(writeProtocol))
+			s.TLS, s.Config.ErrorLog = &tls.Config{Certificates: []tls.Certificate{*tc.presented}}, log.New(io.Discard, "", 0)
 			s.StartTLS()
 			defer s.Close()
 
@@ -98,8 +98,8 @@ func TestVerifyCASkipsOnlyTheHostName(t *testing.T) {
 	ca := certificate(t, nil, nameless)
 
 	for name, tc := range map[string]struct {
-		shown   *tls.Certificate
-		failure string
+		presented *tls.Certificate
+		failure   string
 	}{
 		"no host":            {certificate(t, ca, nameless), ""},
 		"another host":       {certificate(t, ca, otherHost), ""},
@@ -109,8 +109,8 @@ func TestVerifyCASkipsOnlyTheHostName(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := httptest.NewUnstartedServer(http.HandlerFunc(protocol))
-			s.TLS = &tls.Config{Certificates: []tls.Certificate{*tc.shown}}
+			s := httptest.NewUnstartedServer(http.HandlerFunc(writeProtocol))
+			s.TLS = &tls.Config{Certificates: []tls.Certificate{*tc.presented}}
 			s.Config.ErrorLog = log.New(io.Discard, "", 0)
 			s.StartTLS()
 			defer s.Close()

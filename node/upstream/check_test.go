@@ -20,7 +20,7 @@ import (
 
 // Only the application knows whether it can serve requests. Nodes ask it, and send requests elsewhere if it
 // reports a failure.
-func TestHealthChecks(t *testing.T) {
+func TestHealthCheckEjectsAndRestoresUpstream(t *testing.T) {
 	t.Parallel()
 	var failing atomic.Bool
 	web := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -39,7 +39,7 @@ func TestHealthChecks(t *testing.T) {
 	go server.Serve(l)
 	defer server.Stop()
 
-	down, open := closed(t)
+	down, open := closedPort(t)
 	for name, tc := range map[string]struct {
 		url, health string
 		work        func(bool)
@@ -84,7 +84,7 @@ func TestHealthChecks(t *testing.T) {
 }
 
 // Nodes report an upstream's failure reason to the leader, whose messages are limited in size.
-func TestAFailureIsShortText(t *testing.T) {
+func TestFailureReasonIsShortValidUTF8(t *testing.T) {
 	t.Parallel()
 	for name, answer := range map[string]string{
 		"no UTF-8": "HTTP/1.1 500 D\xe9faut\r\nContent-Length: 0\r\n\r\n",
@@ -92,7 +92,7 @@ func TestAFailureIsShortText(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			url, _ := wire{}.speak(t, answer, true)
+			url, _ := wire{}.startRawServer(t, answer, true)
 			pool := newPool(t)
 			pool.Every = time.Millisecond
 			m := member(url, "")
@@ -109,9 +109,9 @@ func TestAFailureIsShortText(t *testing.T) {
 }
 
 // A recovered instance must not have to wait for a user's request to be marked healthy.
-func TestAHealthCheckShowsThatAnUpstreamIsBack(t *testing.T) {
+func TestHealthCheckDetectsRecoveredUpstream(t *testing.T) {
 	t.Parallel()
-	down, open := closed(t)
+	down, open := closedPort(t)
 	pool := newPool(t)
 	pool.Every = time.Millisecond
 	m := member(down, "eu")

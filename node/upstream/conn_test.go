@@ -22,11 +22,11 @@ func (c watchedContext) Done() <-chan struct{} {
 
 // A connection starts to watch a request's context only after a few milliseconds. These responses stall
 // until it does.
-func TestAResponseThatStallsFollowsItsContext(t *testing.T) {
-	overEachWire(t, testAResponseThatStallsFollowsItsContext)
+func TestStalledResponseHonorsRequestContext(t *testing.T) {
+	overEachWire(t, testStalledResponseHonorsRequestContext)
 }
 
-func testAResponseThatStallsFollowsItsContext(t *testing.T, w wire) {
+func testStalledResponseHonorsRequestContext(t *testing.T, w wire) {
 	resume := make(chan struct{}, 1)
 	s := w.start(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/body" {

@@ -58,7 +58,7 @@ func (c relayedConn) OnRetire(retire func()) { c.fleet.retire.Store(&retire) }
 func (f *fleet) openTunnel(g *upstream.Group) (by string, took time.Duration) {
 	f.t.Helper()
 	r, _ := http.NewRequestWithContext(f.t.Context(), http.MethodGet, "/", nil)
-	kinds["a tunnel"](r)
+	requestKinds["a tunnel"](r)
 
 	began := time.Now()
 	res, u, err := g.Do(r, g.Upstreams()[0])

@@ -45,7 +45,7 @@ func serve(t *testing.T, name string) string {
 }
 
 // closedPort returns the URL of a port that refuses connections until open is called.
-func closed(t *testing.T) (url string, open func() net.Listener) {
+func closedPort(t *testing.T) (url string, open func() net.Listener) {
 	t.Helper()
 	fd, err := syscall.Socket(syscall.AF_INET, syscall.SOCK_STREAM, 0)
 	if err != nil {
@@ -105,11 +105,11 @@ func send(t *testing.T, g *upstream.Group, method, body string) (string, *upstre
 	return string(got), u, err
 }
 
-func TestRequestsFindAnUpstreamThatCanBeReached(t *testing.T) {
+func TestRequestsFailOverToReachableUpstreamByRegion(t *testing.T) {
 	t.Parallel()
 	type members []upstream.Member
 	a, b := serve(t, "a"), serve(t, "b")
-	dead, _ := closed(t)
+	dead, _ := closedPort(t)
 
 	for name, tc := range map[string]struct {
 		members
@@ -134,10 +134,10 @@ func TestRequestsFindAnUpstreamThatCanBeReached(t *testing.T) {
 	}
 }
 
-func TestNoUpstreamCanBeReached(t *testing.T) {
+func TestErrorNamesEveryUnreachableUpstream(t *testing.T) {
 	t.Parallel()
-	one, _ := closed(t)
-	two, _ := closed(t)
+	one, _ := closedPort(t)
+	two, _ := closedPort(t)
 	g := newPool(t).Group("eu", []upstream.Member{member(one, ""), member(two, "us")})
 
 	for range 3 { // also after both have been marked unhealthy
@@ -150,9 +150,9 @@ func TestNoUpstreamCanBeReached(t *testing.T) {
 }
 
 // An upstream that is down gets no requests, until a request shows that it has recovered.
-func TestAnUpstreamComesBack(t *testing.T) {
+func TestFailedUpstreamIsUsedAgainAfterRecovery(t *testing.T) {
 	t.Parallel()
-	down, open := closed(t)
+	down, open := closedPort(t)
 	g := newPool(t).Group("eu", []upstream.Member{member(down, ""), member(serve(t, "other"), "")})
 	first := g.Upstreams()[0]
 
@@ -183,7 +183,7 @@ func TestAnUpstreamComesBack(t *testing.T) {
 }
 
 // An application that closes the connection without a response may already have processed the request.
-func TestOnlySafeRequestsAreRepeated(t *testing.T) {
+func TestOnlySafeRequestsAreRetried(t *testing.T) {
 	t.Parallel()
 	good := serve(t, "good")
 
@@ -215,7 +215,7 @@ func TestOnlySafeRequestsAreRepeated(t *testing.T) {
 
 // If an upstream responds to no request, it is dead, and a safe request is retried elsewhere. If it
 // responds to other requests, it is only slow, and a retry would double the work.
-func TestARequestWithoutAnAnswerInTime(t *testing.T) {
+func TestTimedOutRequestIsRetriedOnlyIfUpstreamIsDead(t *testing.T) {
 	t.Parallel()
 	good := serve(t, "good")
 
@@ -259,7 +259,7 @@ func TestARequestWithoutAnAnswerInTime(t *testing.T) {
 }
 
 // A request that crashes an application must not reach all of its instances.
-func TestARequestDoesNotReachAllUpstreamsThatBreakItOff(t *testing.T) {
+func TestAbortedRequestReachesAtMostThreeUpstreams(t *testing.T) {
 	t.Parallel()
 	var asked atomic.Int32
 	var members []upstream.Member
@@ -277,7 +277,7 @@ func TestARequestDoesNotReachAllUpstreamsThatBreakItOff(t *testing.T) {
 	}
 }
 
-func TestAnUpstreamThatNeverAnswersIsLeftOut(t *testing.T) {
+func TestUpstreamIsEjectedAfterThreeAbortedRequests(t *testing.T) {
 	t.Parallel()
 	bad := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 		panic(http.ErrAbortHandler)
@@ -300,7 +300,7 @@ func TestAnUpstreamThatNeverAnswersIsLeftOut(t *testing.T) {
 }
 
 // A client that disconnects says nothing about the upstream's health.
-func TestAClientThatLeavesIsNotTheUpstreamsFault(t *testing.T) {
+func TestCanceledRequestsDoNotEjectUpstream(t *testing.T) {
 	t.Parallel()
 	began := make(chan struct{}, 10)
 	slow := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -327,7 +327,7 @@ func TestAClientThatLeavesIsNotTheUpstreamsFault(t *testing.T) {
 	}
 }
 
-func TestTheLessLoadedUpstreamIsPicked(t *testing.T) {
+func TestLessLoadedUpstreamIsPicked(t *testing.T) {
 	t.Parallel()
 	a, b := serve(t, "a"), serve(t, "b")
 	g := newPool(t).Group("eu", []upstream.Member{member(a, ""), member(b, "")})
@@ -357,7 +357,7 @@ func TestTheLessLoadedUpstreamIsPicked(t *testing.T) {
 	t.Error("the upstream was never picked again after its request finished")
 }
 
-func TestWeights(t *testing.T) {
+func TestPickFollowsWeights(t *testing.T) {
 	t.Parallel()
 	heavy, light := member("http://127.0.0.1:1", ""), member("http://127.0.0.1:2", "")
 	heavy.Weight = 9
@@ -375,10 +375,10 @@ func TestWeights(t *testing.T) {
 	}
 }
 
-func TestATCPConnectionFindsAnUpstreamThatCanBeReached(t *testing.T) {
+func TestDialFailsOverToReachableUpstream(t *testing.T) {
 	t.Parallel()
 	tcp := func(url string) string { return "tcp" + strings.TrimPrefix(url, "http") }
-	dead, _ := closed(t)
+	dead, _ := closedPort(t)
 	g := newPool(t).Group("eu", []upstream.Member{member(tcp(dead), "eu"), member(tcp(serve(t, "a")), "")})
 
 	for range 3 {

@@ -13,7 +13,7 @@ import (
 )
 
 // MySQL blocks a host after 100 connections without a login, and sshd penalizes it.
-func TestAServerSeesNoConnectionOfAProbe(t *testing.T) {
+func TestServerDoesNotSeeProbeConnections(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat("/proc/sys/net/ipv4/tcp_synack_retries"); err != nil {
 		t.Skip("this sandbox has its own network stack")
@@ -22,7 +22,7 @@ func TestAServerSeesNoConnectionOfAProbe(t *testing.T) {
 		return upstream.HalfOpenWorks(t.Context())
 	})
 
-	url, open := closed(t)
+	url, open := closedPort(t)
 	m := member(strings.Replace(url, "http:", "tcp:", 1), "")
 	g := newPool(t).Group("", []upstream.Member{m})
 	u := g.Upstreams()[0]
@@ -31,7 +31,7 @@ func TestAServerSeesNoConnectionOfAProbe(t *testing.T) {
 	}
 
 	accepted := countConnections(t, open())
-	rounds := probing(t, quickly, 1, g)
+	rounds := startProber(t, fastProber, 1, g)
 	awaitFailure(t, u, "")
 	// If the machine pauses for 200 ms during a probe, the server sees that probe.
 	waittest.Eventually(t, "20 probes have run and the server has seen at most a tenth of them", func() bool {
@@ -40,7 +40,7 @@ func TestAServerSeesNoConnectionOfAProbe(t *testing.T) {
 	})
 }
 
-func TestServerSeesNoConnectionOfOtherChecks(t *testing.T) {
+func TestServerDoesNotSeeConnectionsOfOtherChecks(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat("/proc/sys/net/ipv4/tcp_synack_retries"); err != nil {
 		t.Skip("this sandbox has its own network stack")
@@ -63,7 +63,7 @@ func TestServerSeesNoConnectionOfOtherChecks(t *testing.T) {
 			return p.Group("", []upstream.Member{m}).Find(t.Context(), " "+m.URL+" "+address) != nil
 		},
 	} {
-		url, open := closed(t)
+		url, open := closedPort(t)
 		m := member(strings.Replace(url, "http:", "mysql:", 1), "")
 		m.Health = upstream.HealthTCP
 		dns, pool := startDNS(t)
@@ -88,7 +88,7 @@ func TestServerSeesNoConnectionOfOtherChecks(t *testing.T) {
 
 func TestDatabaseIsNotCheckedIfItWouldSeeTheCheck(t *testing.T) {
 	t.Parallel()
-	url, _ := closed(t)
+	url, _ := closedPort(t)
 	m := member(strings.Replace(url, "http:", "mysql:", 1), "")
 	m.Health = upstream.HealthTCP
 	pool := newPool(t)

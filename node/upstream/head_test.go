@@ -40,7 +40,7 @@ func FuzzAppendHead(f *testing.F) {
 		if err := r.Write(&want); err != nil {
 			t.Fatalf("appendHead wrote %q for a request that Request.Write refuses: %v", head, err)
 		}
-		if got, want := byName(string(head)), byName(want.String()); !slices.Equal(got, want) {
+		if got, want := sortedHeadLines(string(head)), sortedHeadLines(want.String()); !slices.Equal(got, want) {
 			t.Errorf("appendHead = %q, want the lines from Request.Write: %q", got, want)
 		}
 	})
@@ -48,7 +48,7 @@ func FuzzAppendHead(f *testing.F) {
 
 // sortedHeadLines returns the lines of a request head with the headers sorted by name. Lines of the same
 // header keep their order.
-func byName(head string) []string {
+func sortedHeadLines(head string) []string {
 	lines := strings.Split(head, "\r\n")
 	slices.SortStableFunc(lines[1:len(lines)-2], func(a, b string) int {
 		a, _, _ = strings.Cut(a, ":")
@@ -58,7 +58,7 @@ func byName(head string) []string {
 	return lines
 }
 
-func TestAppendHeadWritesAUsualRequest(t *testing.T) {
+func TestAppendHeadWritesTypicalRequest(t *testing.T) {
 	t.Parallel()
 	r := &http.Request{Method: http.MethodGet, URL: &url.URL{Host: "app:80", Opaque: "/a%2Fb", RawQuery: "q=1"},
 		Header: http.Header{"User-Agent": nil, "Accept": {"*/*"}}}

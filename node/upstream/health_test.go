@@ -17,9 +17,9 @@ import (
 
 // statusApp is an application that responds to users with one status, and to the node's checks with
 // another. Status 0 aborts the connection.
-type statuses struct{ users, head, asked atomic.Int64 }
+type statusApp struct{ users, head, asked atomic.Int64 }
 
-func (s *statuses) start(t *testing.T, users, head int) *upstream.Group {
+func (s *statusApp) start(t *testing.T, users, head int) *upstream.Group {
 	s.users.Store(int64(users))
 	s.head.Store(int64(head))
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -37,7 +37,7 @@ func (s *statuses) start(t *testing.T, users, head int) *upstream.Group {
 	return newPool(t).Group("", []upstream.Member{member(server.URL, "")})
 }
 
-func userAsks(t *testing.T, g *upstream.Group) {
+func sendUserRequest(t *testing.T, g *upstream.Group) {
 	t.Helper()
 	_, _, _ = send(t, g, http.MethodPost, "once")
 }
@@ -53,16 +53,16 @@ func awaitTrouble(t *testing.T, u *upstream.Upstream, want string) {
 func TestOutageWarnsWithoutEjecting(t *testing.T) {
 	t.Parallel()
 	for head, want := range map[int]string{502: "502 Bad Gateway", 503: "503", 504: "504", 0: "EOF"} {
-		var app statuses
+		var app statusApp
 		g := app.start(t, http.StatusServiceUnavailable, head)
 		u := g.Upstreams()[0]
 
-		userAsks(t, g)
+		sendUserRequest(t, g)
 		if f := u.Trouble(); f.Err != nil {
 			t.Errorf("Trouble after one failed user request = %v, want none until a check confirms it", f.Err)
 		}
 
-		probing(t, quickly, 1, g)
+		startProber(t, fastProber, 1, g)
 		awaitTrouble(t, u, want)
 		if !u.Healthy() || u.Answering() {
 			t.Errorf("check status %d: Healthy = %t, Answering = %t; want true and false", head, u.Healthy(), u.Answering())
@@ -92,34 +92,34 @@ func TestAbandonedRequestTriggersACheck(t *testing.T) {
 		t.Fatal("the canceled request got a response, want an error")
 	}
 
-	probing(t, quickly, 1, g)
+	startProber(t, fastProber, 1, g)
 	awaitTrouble(t, g.Upstreams()[0], "503")
 }
 
-func TestServedUserEndsTheWarning(t *testing.T) {
+func TestSuccessfulUserRequestClearsWarning(t *testing.T) {
 	t.Parallel()
-	var app statuses
+	var app statusApp
 	g := app.start(t, http.StatusOK, http.StatusServiceUnavailable)
 	u := g.Upstreams()[0]
 
 	u.Doubt()
-	probing(t, quickly, 1, g)
+	startProber(t, fastProber, 1, g)
 	awaitTrouble(t, u, "503")
 
-	userAsks(t, g)
+	sendUserRequest(t, g)
 	if f := u.Trouble(); f.Err != nil {
 		t.Errorf("Trouble after a successful user request = %v, want none", f.Err)
 	}
 }
 
-func TestOnePathThatFailsCostsOneRequest(t *testing.T) {
+func TestFailingPathTriggersOnlyOneCheck(t *testing.T) {
 	t.Parallel()
 	for _, status := range []int{http.StatusServiceUnavailable, http.StatusBadRequest} {
-		var app statuses
+		var app statusApp
 		g := app.start(t, status, http.StatusOK)
-		userAsks(t, g)
+		sendUserRequest(t, g)
 
-		rounds := probing(t, quickly, 1, g)
+		rounds := startProber(t, fastProber, 1, g)
 		waittest.Eventually(t, "the node has sent its check", func() bool { return app.asked.Load() > 0 })
 		waittest.Eventually(t, "ten probe rounds have passed without another check", func() bool {
 			asked, later := app.asked.Load(), rounds.Load()+10
@@ -133,7 +133,7 @@ func TestOnePathThatFailsCostsOneRequest(t *testing.T) {
 	}
 }
 
-func TestPortWithoutTLSIsNamed(t *testing.T) {
+func TestErrorSuggestsHTTPForPortWithoutTLS(t *testing.T) {
 	t.Parallel()
 	s := httptest.NewServer(http.NotFoundHandler())
 	t.Cleanup(s.Close)
@@ -144,7 +144,7 @@ func TestPortWithoutTLSIsNamed(t *testing.T) {
 	}
 }
 
-func TestAPortThatExpectsTLSIsNamed(t *testing.T) {
+func TestErrorReportsPortThatExpectsTLS(t *testing.T) {
 	t.Parallel()
 	s := httptest.NewUnstartedServer(http.NotFoundHandler())
 	s.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelInfo)
@@ -158,22 +158,22 @@ func TestAPortThatExpectsTLSIsNamed(t *testing.T) {
 		}
 
 		g := pool.Group("", []upstream.Member{m})
-		userAsks(t, g)
-		probing(t, quickly, 1, g)
+		sendUserRequest(t, g)
+		startProber(t, fastProber, 1, g)
 		awaitTrouble(t, g.Upstreams()[0], "expects TLS")
 	}
 }
 
 func TestPassiveUpstreamMayTurnOffBeforeItsCheck(t *testing.T) {
 	t.Parallel()
-	url, _ := closed(t)
+	url, _ := closedPort(t)
 	m := member(url, "")
 	m.Passive = true
 	g := newPool(t).Group("", []upstream.Member{m})
 	u := g.Upstreams()[0]
 
 	u.Doubt()
-	rounds := probing(t, quickly, 1, g)
+	rounds := startProber(t, fastProber, 1, g)
 	waittest.Eventually(t, "50 probe rounds have passed", func() bool { return rounds.Load() > 50 })
 
 	if f := u.Trouble(); f.Err != nil {

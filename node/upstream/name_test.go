@@ -72,7 +72,7 @@ func instances(t *testing.T, kind string, addresses ...string) (port string, all
 
 // A name's addresses may change at any time. Steady traffic must not keep requests on the old addresses,
 // and every current address must get requests, also over HTTP/2.
-func TestAllAddressesOfANameGetRequests(t *testing.T) {
+func TestRequestsAreSpreadOverCurrentAddressesOfName(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []string{"http", "https", "h2c"} {
 		t.Run(kind, func(t *testing.T) {
@@ -85,7 +85,7 @@ func TestAllAddressesOfANameGetRequests(t *testing.T) {
 			}
 			g := pool.Group("", []upstream.Member{m})
 
-			see := func(what string, want ...string) {
+			wantServedBy := func(what string, want ...string) {
 				t.Helper()
 				got := map[string]int{}
 				for range 100 {
@@ -106,31 +106,31 @@ func TestAllAddressesOfANameGetRequests(t *testing.T) {
 			}
 
 			dns.Set("127.0.0.1", "127.0.0.2")
-			see("two addresses", "127.0.0.1", "127.0.0.2")
+			wantServedBy("two addresses", "127.0.0.1", "127.0.0.2")
 
 			dns.Set("127.0.0.2", "127.0.0.3")
 			pool.Check(t.Context(), []*upstream.Group{g})
-			see("one is new", "127.0.0.2", "127.0.0.3")
+			wantServedBy("one is new", "127.0.0.2", "127.0.0.3")
 
 			dns.Fail()
 			pool.Check(t.Context(), []*upstream.Group{g})
-			see("DNS fails", "127.0.0.2", "127.0.0.3")
+			wantServedBy("DNS fails", "127.0.0.2", "127.0.0.3")
 
 			all[1].Close()
-			see("one address refuses", "127.0.0.3")
+			wantServedBy("one address refuses", "127.0.0.3")
 			if !g.Upstreams()[0].Healthy() {
 				t.Error("the upstream was ejected although one of its addresses responds")
 			}
 
 			all[2].Close()
 			dns.Set("127.0.0.1")
-			see("all have moved, and nobody has looked it up", "127.0.0.1")
+			wantServedBy("all have moved, and nobody has looked it up", "127.0.0.1")
 		})
 	}
 }
 
 // Many applications listen only on IPv4, although their host also has an IPv6 address.
-func TestANameWithTwoKindsOfAddresses(t *testing.T) {
+func TestUnreachableIPv6AddressOfNameIsSkipped(t *testing.T) {
 	t.Parallel()
 	dns, pool := startDNS(t)
 	dns.Set("::1", "127.0.0.1")
@@ -190,14 +190,14 @@ func TestNodesAgreeOnTheIDOfAnAddress(t *testing.T) {
 		}
 
 		res, found, err := groups[1].Do(r, found)
-		if got := see(res, err); got.Body != want {
+		if got := readOutcome(res, err); got.Body != want {
 			t.Errorf("the other node reached %q, want the same address %q", got.Body, want)
 		}
 		found.Done()
 	}
 }
 
-func TestFollowStaysWithAName(t *testing.T) {
+func TestFollowPicksSameNewAddressOfSameName(t *testing.T) {
 	t.Parallel()
 	dns, pool := startDNS(t)
 	dns.Set("127.0.0.1")

@@ -19,7 +19,7 @@ import (
 
 // startRawServer starts an application that responds to the first request on each connection with the bytes
 // in first, and to later requests with a normal response. It returns its URL and a count of connections.
-func (w wire) speak(t *testing.T, first string, thenClose bool) (url string, connections *atomic.Int32) {
+func (w wire) startRawServer(t *testing.T, first string, thenClose bool) (url string, connections *atomic.Int32) {
 	t.Helper()
 	return w.accept(t, func(raw net.Conn) {
 		c := w.secure(raw)
@@ -47,7 +47,7 @@ type outcome struct {
 	Failed  bool // there was no response, or its body was incomplete
 }
 
-func see(res *http.Response, err error) outcome {
+func readOutcome(res *http.Response, err error) outcome {
 	if err != nil {
 		return outcome{Failed: true}
 	}
@@ -58,11 +58,11 @@ func see(res *http.Response, err error) outcome {
 
 // The pool must parse or reject each response as http.Transport does. Surplus bytes must never become the
 // response to the next request, which may be another user's.
-func TestAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T) {
-	overEachWire(t, testAnswersAreReadAsStrictlyAsByNetHTTP)
+func TestResponsesAreParsedAsStrictlyAsByNetHTTP(t *testing.T) {
+	overEachWire(t, testResponsesAreParsedAsStrictlyAsByNetHTTP)
 }
 
-func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
+func testResponsesAreParsedAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 	const ok = "HTTP/1.1 200 OK\r\n"
 	evil := ok + "Content-Length: 4\r\n\r\nevil"
 
@@ -105,7 +105,7 @@ func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 				tc.method = http.MethodPost // a POST is never retried
 			}
 
-			url, _ := w.speak(t, tc.answer, tc.closes)
+			url, _ := w.startRawServer(t, tc.answer, tc.closes)
 			g := w.group(t, url)
 			theirs := &http.Transport{MaxResponseHeaderBytes: 256 << 10, DisableCompression: true, TLSClientConfig: w.client}
 			defer theirs.CloseIdleConnections()
@@ -116,9 +116,9 @@ func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				want[i] = see(theirs.RoundTrip(r.Clone(t.Context())))
+				want[i] = readOutcome(theirs.RoundTrip(r.Clone(t.Context())))
 				res, u, err := g.Do(r, g.Pick())
-				got[i] = see(res, err)
+				got[i] = readOutcome(res, err)
 				if err == nil {
 					u.Done()
 				}
@@ -135,9 +135,9 @@ func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 	}
 }
 
-func TestConnectionsAreUsedAgain(t *testing.T) { overEachWire(t, testConnectionsAreUsedAgain) }
+func TestConnectionsAreReused(t *testing.T) { overEachWire(t, testConnectionsAreReused) }
 
-func testConnectionsAreUsedAgain(t *testing.T, w wire) {
+func testConnectionsAreReused(t *testing.T, w wire) {
 	const answer = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nfirst"
 	for name, tc := range map[string]struct {
 		closes bool
@@ -149,7 +149,7 @@ func testConnectionsAreUsedAgain(t *testing.T, w wire) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			url, connections := w.speak(t, answer, tc.closes)
+			url, connections := w.startRawServer(t, answer, tc.closes)
 			g := w.group(t, url)
 
 			for i := range 10 {
@@ -182,10 +182,10 @@ func testConnectionsAreUsedAgain(t *testing.T, w wire) {
 	}
 }
 
-func TestAnAnswerMayNotTakeTooLong(t *testing.T) { overEachWire(t, testAnAnswerMayNotTakeTooLong) }
+func TestSlowResponseTimesOut(t *testing.T) { overEachWire(t, testSlowResponseTimesOut) }
 
-func testAnAnswerMayNotTakeTooLong(t *testing.T, w wire) {
-	url, _ := w.speak(t, "", false)
+func testSlowResponseTimesOut(t *testing.T, w wire) {
+	url, _ := w.startRawServer(t, "", false)
 	m := w.member(url)
 	m.Answer = 10 * time.Millisecond
 	g := newPool(t).Group("", []upstream.Member{m})
@@ -208,11 +208,11 @@ func (b *slowBody) Read(p []byte) (int, error) {
 
 // A request with a body is not retried, so sending it on the closed connection would show the user an
 // error.
-func TestAConnectionThatClosesWhileTheClientSendsIsNotUsed(t *testing.T) {
-	overEachWire(t, testAConnectionThatClosesWhileTheClientSendsIsNotUsed)
+func TestConnectionClosedDuringBodyReadIsNotUsed(t *testing.T) {
+	overEachWire(t, testConnectionClosedDuringBodyReadIsNotUsed)
 }
 
-func testAConnectionThatClosesWhileTheClientSendsIsNotUsed(t *testing.T, w wire) {
+func testConnectionClosedDuringBodyReadIsNotUsed(t *testing.T, w wire) {
 	s := w.start(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(w, r.Body)
 	})
@@ -231,7 +231,7 @@ func testAConnectionThatClosesWhileTheClientSendsIsNotUsed(t *testing.T, w wire)
 	r.ContentLength = 6
 
 	res, u, err := g.Do(r, g.Pick())
-	if got := see(res, err); got.Body != "second" {
+	if got := readOutcome(res, err); got.Body != "second" {
 		t.Fatalf("response = %+v, error %v; want the body \"second\"", got, err)
 	}
 	u.Done()

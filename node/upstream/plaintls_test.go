@@ -199,7 +199,7 @@ func TestUnsolicitedBytesNeverBecomeAResponse(t *testing.T) {
 			}
 
 			res, u, err := g.Do(r, g.Pick())
-			if got := see(res, err); got.Failed || !strings.HasPrefix(got.Body, want) {
+			if got := readOutcome(res, err); got.Failed || !strings.HasPrefix(got.Body, want) {
 				t.Fatalf("request %d got %.40q, %v; want its own body", i, got.Body, err)
 			}
 			u.Done()
@@ -308,7 +308,7 @@ func TestSlowlyReadRequestArrivesWhole(t *testing.T) {
 
 		res, _, err := g.Do(r, g.Pick())
 
-		if got := see(res, err); got.Body != fmt.Sprint(size) {
+		if got := readOutcome(res, err); got.Body != fmt.Sprint(size) {
 			t.Errorf("the application received a header of %q bytes, %v; want %d", got.Body, err, size)
 		}
 	})
@@ -360,7 +360,7 @@ func TestRejectedClientCertificateIsNamedInTheError(t *testing.T) {
 	}
 }
 
-func TestRequestWithIdempotencyKeyIsRepeatedOverTLS(t *testing.T) {
+func TestRequestWithIdempotencyKeyIsRetriedOverTLS(t *testing.T) {
 	t.Parallel()
 	w := newWire(tls.VersionTLS13)
 	url, _ := w.accept(t, func(c net.Conn) { // it closes each connection on its second request
@@ -378,7 +378,7 @@ func TestRequestWithIdempotencyKeyIsRepeatedOverTLS(t *testing.T) {
 		r := must.Get(http.NewRequestWithContext(t.Context(), http.MethodDelete, url, nil))
 		r.Header.Set("Idempotency-Key", fmt.Sprint(i))
 		res, _, err := g.Do(r, g.Pick())
-		if got := see(res, err); got.Body != "done" {
+		if got := readOutcome(res, err); got.Body != "done" {
 			t.Errorf("request %d: response %+v, error %v; want the body \"done\"", i, got, err)
 		}
 	}

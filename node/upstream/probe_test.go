@@ -22,7 +22,7 @@ import (
 )
 
 // startProber runs a Prober until the test ends, and returns a count of its rounds.
-func probing(t *testing.T, p upstream.Prober, nodes int, groups ...*upstream.Group) (rounds *atomic.Int64) {
+func startProber(t *testing.T, p upstream.Prober, nodes int, groups ...*upstream.Group) (rounds *atomic.Int64) {
 	rounds = new(atomic.Int64)
 	hosts := map[*upstream.Group]string{}
 	for _, g := range groups {
@@ -39,7 +39,7 @@ func probing(t *testing.T, p upstream.Prober, nodes int, groups ...*upstream.Gro
 	return rounds
 }
 
-var quickly = upstream.Prober{Every: 2 * time.Millisecond}
+var fastProber = upstream.Prober{Every: 2 * time.Millisecond}
 
 func awaitFailure(t *testing.T, u *upstream.Upstream, want string) {
 	t.Helper()
@@ -49,16 +49,16 @@ func awaitFailure(t *testing.T, u *upstream.Upstream, want string) {
 	})
 }
 
-func TestAnUpstreamFailsAndRecoversWithoutRequests(t *testing.T) {
+func TestProbesDetectFailureAndRecoveryWithoutRequests(t *testing.T) {
 	t.Parallel()
 	for _, health := range []string{"", upstream.HealthTCP} {
-		url, open := closed(t)
+		url, open := closedPort(t)
 		m := member(url, "")
 		m.Health = health
 		g := newPool(t).Group("", []upstream.Member{m})
 		u := g.Upstreams()[0]
 
-		probing(t, quickly, 1, g)
+		startProber(t, fastProber, 1, g)
 		awaitFailure(t, u, "connection refused")
 
 		l := open()
@@ -70,7 +70,7 @@ func TestAnUpstreamFailsAndRecoversWithoutRequests(t *testing.T) {
 	}
 }
 
-func TestAProbeVerifiesTheCertificateAndSendsNoRequest(t *testing.T) {
+func TestProbeVerifiesCertificateWithoutSendingRequest(t *testing.T) {
 	t.Parallel()
 	var handshakes atomic.Int64
 	s := httptest.NewUnstartedServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
@@ -91,7 +91,7 @@ func TestAProbeVerifiesTheCertificateAndSendsNoRequest(t *testing.T) {
 	wrong.ServerName = "other.test"
 	g := newPool(t).Group("", []upstream.Member{right, wrong})
 
-	probing(t, upstream.Prober{Every: 10 * time.Millisecond}, 1, g)
+	startProber(t, upstream.Prober{Every: 10 * time.Millisecond}, 1, g)
 	awaitFailure(t, g.Upstreams()[1], "not other.test")
 	waittest.Eventually(t, "the upstream with the right name has been probed twice", func() bool { return handshakes.Load() > 1 })
 	if !g.Upstreams()[0].Healthy() {
@@ -99,7 +99,7 @@ func TestAProbeVerifiesTheCertificateAndSendsNoRequest(t *testing.T) {
 	}
 }
 
-func TestOnlyAnAnswerClearsAnUpstreamThatTookConnections(t *testing.T) {
+func TestUpstreamThatAbortedRequestsRecoversOnlyByResponding(t *testing.T) {
 	t.Parallel()
 	var repaired atomic.Bool
 	var asked atomic.Int64
@@ -120,7 +120,7 @@ func TestOnlyAnAnswerClearsAnUpstreamThatTookConnections(t *testing.T) {
 		t.Fatal("the request to the broken upstream succeeded, want an error")
 	}
 
-	probing(t, quickly, 1, g)
+	startProber(t, fastProber, 1, g)
 	waittest.Eventually(t, "the node has sent three checks", func() bool { return asked.Load() >= 3 })
 	if u.Healthy() {
 		t.Error("the upstream is healthy although it only accepts connections, want it unhealthy")
@@ -130,15 +130,15 @@ func TestOnlyAnAnswerClearsAnUpstreamThatTookConnections(t *testing.T) {
 	awaitFailure(t, u, "")
 }
 
-func TestAPassiveUpstreamIsProbedOnlyAfterARequestHasFailed(t *testing.T) {
+func TestPassiveUpstreamIsProbedOnlyAfterFailedRequest(t *testing.T) {
 	t.Parallel()
-	url, open := closed(t)
+	url, open := closedPort(t)
 	m := member(url, "")
 	m.Passive = true
 	g := newPool(t).Group("", []upstream.Member{m})
 	u := g.Upstreams()[0]
 
-	rounds := probing(t, quickly, 1, g)
+	rounds := startProber(t, fastProber, 1, g)
 	waittest.Eventually(t, "20 probe rounds have passed", func() bool { return rounds.Load() > 20 })
 	if !u.Healthy() {
 		t.Fatal("the passive upstream is unhealthy before any request, want it not probed")
@@ -179,12 +179,12 @@ func (f *farNodes) routesOver(routes, nodes int) (groups []*upstream.Group) {
 	return groups
 }
 
-func TestProbesFindAFailureWithin25SecondsAndItsEndWithin10(t *testing.T) {
+func TestProbesDetectFailureIn25SecondsAndRecoveryIn10(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		far := &farNodes{}
 		groups := far.routesOver(2, 1)
-		probing(t, upstream.Prober{}, 1, groups...)
+		startProber(t, upstream.Prober{}, 1, groups...)
 
 		for range 10 {
 			far.down.Store(new("n0"))
@@ -204,7 +204,7 @@ func TestProbesFindAFailureWithin25SecondsAndItsEndWithin10(t *testing.T) {
 	})
 }
 
-func TestTheNumberOfProbesDoesNotGrowWithTheMesh(t *testing.T) {
+func TestProbeCountDoesNotGrowWithMeshSize(t *testing.T) {
 	t.Parallel()
 	const rounds = 16
 	for name, tc := range map[string]struct{ routes, targets, nodes, want int }{
@@ -216,7 +216,7 @@ func TestTheNumberOfProbesDoesNotGrowWithTheMesh(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				far := &farNodes{}
-				probing(t, upstream.Prober{}, tc.nodes, far.routesOver(tc.routes, tc.targets)...)
+				startProber(t, upstream.Prober{}, tc.nodes, far.routesOver(tc.routes, tc.targets)...)
 				time.Sleep((rounds+1)*5*time.Second - 1)
 				synctest.Wait()
 				if got := far.dials.Load(); got != int64(tc.want) {

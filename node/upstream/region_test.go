@@ -26,10 +26,10 @@ type fleet struct {
 	arrived chan net.Conn
 	closed  chan struct{}
 
-	handshake time.Duration
-	slow      string       // the ID of a proxy whose handshake takes one more second
-	served    atomic.Int64 // the number of requests served
-	shaking   atomic.Int64
+	handshake        time.Duration
+	slow             string       // the ID of a proxy whose handshake takes one more second
+	served           atomic.Int64 // the number of requests served
+	activeHandshakes atomic.Int64
 
 	mu       sync.Mutex
 	vanished map[string]bool
@@ -93,8 +93,8 @@ func (f *fleet) Dial(ctx context.Context, id string) (net.Conn, error) {
 		return nil, ctx.Err()
 	}
 
-	defer f.shaking.Add(-1)
-	if f.shaking.Add(1) > 64 { // the mesh port has this limit per source address
+	defer f.activeHandshakes.Add(-1)
+	if f.activeHandshakes.Add(1) > 64 { // the mesh port has this limit per source address
 		return nil, net.ErrClosed
 	}
 
@@ -180,7 +180,7 @@ func (f *fleet) route(name string, sticky bool, regions ...*upstream.Region) *up
 
 // requestKinds configures each kind of request that uses its own connections. None of them may be sent
 // twice.
-var kinds = map[string]func(*http.Request){
+var requestKinds = map[string]func(*http.Request){
 	"a short body": func(*http.Request) {},
 	"an upload":    func(r *http.Request) { r.ContentLength = -1 },
 	"a tunnel": func(r *http.Request) {
@@ -193,7 +193,7 @@ var kinds = map[string]func(*http.Request){
 func (f *fleet) post(g *upstream.Group, first *upstream.Upstream, kind string) (by string, took time.Duration) {
 	f.t.Helper()
 	r, _ := http.NewRequestWithContext(f.t.Context(), http.MethodPost, "/", strings.NewReader("order"))
-	kinds[kind](r)
+	requestKinds[kind](r)
 
 	began, before := time.Now(), f.served.Load()
 	res, u, err := g.Do(r, first)
@@ -231,7 +231,7 @@ func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
 		vanished       int
 		used           bool // the proxies served requests before; if false, this node starts after they have vanished
 		silent, probes bool
-		most           time.Duration
+		maxLatency     time.Duration
 	}{
 		"four, without hints or probes": {4, true, false, false, 600 * time.Millisecond},
 		"a hundred, the same":           {100, true, false, false, 600 * time.Millisecond},
@@ -239,12 +239,12 @@ func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
 		"a hundred that probes found":   {100, true, false, true, 100 * time.Millisecond},
 		"a hundred that are silent":     {100, false, true, true, 100 * time.Millisecond},
 	} {
-		for kind := range kinds {
+		for kind := range requestKinds {
 			inBubble(t, name+": "+kind, func(t *testing.T, f *fleet) {
 				old := proxies("old", tc.vanished, tc.silent)
 				g := f.route("app", false, f.region("us", append(old, proxies("live", 1, false)...)...))
 				if tc.probes {
-					probing(t, upstream.Prober{}, 1, g)
+					startProber(t, upstream.Prober{}, 1, g)
 				}
 				if tc.used {
 					for _, u := range slices.Backward(g.Upstreams()) { // use the live proxy first
@@ -258,8 +258,8 @@ func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
 				}
 
 				for i := range 20 {
-					if _, took := f.post(g, g.Pick(), kind); took > tc.most {
-						t.Fatalf("request %d took %s, want at most %s", i, took, tc.most)
+					if _, took := f.post(g, g.Pick(), kind); took > tc.maxLatency {
+						t.Fatalf("request %d took %s, want at most %s", i, took, tc.maxLatency)
 					}
 					advance(7 * time.Second)
 				}
@@ -271,9 +271,9 @@ func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
 	}
 }
 
-func TestABurstOfRequestsIsServed(t *testing.T) {
+func TestBurstOfRequestsToOneProxyIsServed(t *testing.T) {
 	t.Parallel()
-	for kind, prepare := range kinds {
+	for kind, prepare := range requestKinds {
 		inBubble(t, kind, func(t *testing.T, f *fleet) {
 			g := f.route("app", false, f.region("us", proxies("p", 1, false)...))
 
@@ -298,7 +298,7 @@ func TestABurstOfRequestsIsServed(t *testing.T) {
 	}
 }
 
-func TestWhichProxyGetsARequest(t *testing.T) {
+func TestProxySelectionAndFailover(t *testing.T) {
 	t.Parallel()
 	inBubble(t, "only a probe brings a failed one back", func(t *testing.T, f *fleet) {
 		both := proxies("p", 2, false)
@@ -325,7 +325,7 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 			}
 		}
 
-		probing(t, upstream.Prober{}, 1, g)
+		startProber(t, upstream.Prober{}, 1, g)
 		advance(11 * time.Second)
 		if !picked() {
 			t.Error("the recovered proxy is not picked after a probe, want it picked")
@@ -435,7 +435,7 @@ func TestIdleProbesRotateOverRegions(t *testing.T) {
 	t.Parallel()
 	inBubble(t, "one large and one small region", func(t *testing.T, f *fleet) {
 		large, small := proxies("large", 100, false), proxies("small", 1, false)
-		probing(t, upstream.Prober{}, 1, f.route("app", false, f.region("us", large...), f.region("ap", small...)))
+		startProber(t, upstream.Prober{}, 1, f.route("app", false, f.region("us", large...), f.region("ap", small...)))
 
 		const rounds = 16
 		advance((rounds+1)*5*time.Second - 1)

@@ -30,7 +30,7 @@ func (*probedNodes) Send(r *http.Request, over http.RoundTripper) (*http.Respons
 	return over.RoundTrip(r)
 }
 
-func TestTheDialOfANodeKnowsAProbe(t *testing.T) {
+func TestProbeDialsAreMarkedInContext(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		nodes := &probedNodes{}

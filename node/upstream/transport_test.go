@@ -19,14 +19,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-func protocol(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.Proto) }
+func writeProtocol(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.Proto) }
 
 // caOf returns the certificate of a server in PEM.
 func caOf(s *httptest.Server) string {
 	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}))
 }
 
-func TestKindsOfUpstreams(t *testing.T) {
+func TestUnixH2CAndTLSUpstreams(t *testing.T) {
 	t.Parallel()
 	socket := filepath.Join(t.TempDir(), "app.sock")
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "unix", socket)
@@ -34,19 +34,19 @@ func TestKindsOfUpstreams(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	local := httptest.NewUnstartedServer(http.HandlerFunc(protocol))
+	local := httptest.NewUnstartedServer(http.HandlerFunc(writeProtocol))
 	local.Listener.Close()
 	local.Listener = l
 	local.Start()
 	defer local.Close()
 
-	h2c := httptest.NewUnstartedServer(http.HandlerFunc(protocol))
+	h2c := httptest.NewUnstartedServer(http.HandlerFunc(writeProtocol))
 	h2c.Config.Protocols = new(http.Protocols)
 	h2c.Config.Protocols.SetUnencryptedHTTP2(true)
 	h2c.Start()
 	defer h2c.Close()
 
-	secure := httptest.NewUnstartedServer(http.HandlerFunc(protocol))
+	secure := httptest.NewUnstartedServer(http.HandlerFunc(writeProtocol))
 	secure.EnableHTTP2 = true
 	secure.TLS = &tls.Config{ClientAuth: tls.RequireAnyClientCert, MaxVersion: tls.VersionTLS12}
 	secure.Config.ErrorLog = log.New(io.Discard, "", 0)
@@ -92,7 +92,7 @@ func TestKindsOfUpstreams(t *testing.T) {
 }
 
 // A gRPC client may subscribe to events that arrive hours later, and sets its own deadline.
-func TestGRPCCallsMayWaitForTheirAnswer(t *testing.T) {
+func TestGRPCCallsAreExemptFromResponseTimeout(t *testing.T) {
 	t.Parallel()
 	called, event := make(chan struct{}), make(chan struct{})
 	s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -102,7 +102,7 @@ func TestGRPCCallsMayWaitForTheirAnswer(t *testing.T) {
 		}
 		close(called)
 		<-event
-		protocol(w, r)
+		writeProtocol(w, r)
 	}))
 	s.Config.Protocols = new(http.Protocols)
 	s.Config.Protocols.SetUnencryptedHTTP2(true)
@@ -139,7 +139,7 @@ func TestGRPCCallsMayWaitForTheirAnswer(t *testing.T) {
 	}
 }
 
-func TestWebSocketsReachASocket(t *testing.T) {
+func TestWebSocketUpgradeWorksOverUnixSocket(t *testing.T) {
 	t.Parallel()
 	socket := filepath.Join(t.TempDir(), "app.sock")
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "unix", socket)

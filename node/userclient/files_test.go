@@ -47,7 +47,7 @@ func TestFilesWithoutAVersionAreRead(t *testing.T) {
 	}
 }
 
-func TestNewerFilesAreLeftAlone(t *testing.T) {
+func TestFilesFromNewerVersionAreRefusedAndUnchanged(t *testing.T) {
 	for _, newer := range []string{"login.json", "tokens.json"} {
 		files := map[string]string{"login.json": oldSignIn, "tokens.json": oldTokens}
 		files[newer] = `{"version":2,"session":["s"]}`

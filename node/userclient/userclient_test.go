@@ -13,7 +13,7 @@ import (
 
 // Any page that the user has open can send the browser to the callback port. The rest of the flow is tested
 // by cmd/iapmesh/testdata/users/login.txtar.
-func TestOnlyTheBrowserThatWasSentBringsACode(t *testing.T) {
+func TestSignInCallbackRejectsInvalidParameters(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()

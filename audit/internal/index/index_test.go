@@ -17,7 +17,7 @@ import (
 
 // buildRandomIndex indexes the given number of rows with random terms. It returns the builder and the rows
 // of each term.
-func build(r *rand.Rand, rows uint32) (*index.Builder, map[string][]uint32) {
+func buildRandomIndex(r *rand.Rand, rows uint32) (*index.Builder, map[string][]uint32) {
 	b, want := &index.Builder{}, map[string][]uint32{}
 	for row := range rows {
 		for _, term := range []string{fmt.Sprint("a", min(r.IntN(50), 2)), fmt.Sprint("b", r.IntN(30), "\xff"),
@@ -50,7 +50,7 @@ func open(file []byte) (*index.Reader, error) {
 
 const rows = 3000
 
-func found(idx index.Index, part int, r index.Range) (all map[string][]uint32, err error) {
+func scanRows(idx index.Index, part int, r index.Range) (all map[string][]uint32, err error) {
 	all = map[string][]uint32{}
 	scanErr := idx.Scan(r, func(term []byte, postings []index.Postings) {
 		for _, p := range postings {
@@ -71,15 +71,15 @@ func found(idx index.Index, part int, r index.Range) (all map[string][]uint32, e
 	return all, errors.Join(err, scanErr)
 }
 
-func TestBuildersFilesAndMergedFilesAgree(t *testing.T) {
+func TestBuilderFileAndMergedFileReturnSameRows(t *testing.T) {
 	t.Parallel()
-	chance := rand.New(rand.NewPCG(1, 2))
+	rng := rand.New(rand.NewPCG(1, 2))
 	var files []*index.Reader
 	var b *index.Builder
 	var terms map[string][]uint32
 
 	for i := range 3 {
-		b, terms = build(chance, rows)
+		b, terms = buildRandomIndex(rng, rows)
 		r, err := open(write(t, func(w io.Writer) error { return b.Write(w, index.Part{Name: fmt.Sprint(i)}) }))
 		if err != nil {
 			t.Fatal(err)
@@ -102,7 +102,7 @@ func TestBuildersFilesAndMergedFilesAgree(t *testing.T) {
 		want := maps.Clone(terms)
 		maps.DeleteFunc(want, func(term string, _ []uint32) bool { return !r.Has([]byte(term)) })
 		for i, idx := range []index.Index{b, files[2], merged} {
-			if got, err := found(idx, i/2, r); err != nil || !maps.EqualFunc(got, want, slices.Equal) {
+			if got, err := scanRows(idx, i/2, r); err != nil || !maps.EqualFunc(got, want, slices.Equal) {
 				t.Errorf("index %d: scan returned %d terms for range %q, want %d terms with the expected rows; error: %v",
 					i, len(got), r, len(want), err)
 			}
@@ -113,17 +113,17 @@ func TestBuildersFilesAndMergedFilesAgree(t *testing.T) {
 func TestCountAmong(t *testing.T) {
 	t.Parallel()
 	const rows = 100_000
-	chance, b := rand.New(rand.NewPCG(1, 2)), &index.Builder{}
+	rng, b := rand.New(rand.NewPCG(1, 2)), &index.Builder{}
 	among, want := index.NewSet(rows-100), map[string]uint32{}
 	among.AddRange(40_000, rows)
 
 	for row := range uint32(rows) {
-		if row >= 30_000 && row < 40_000 && chance.IntN(2) == 0 {
+		if row >= 30_000 && row < 40_000 && rng.IntN(2) == 0 {
 			among.AddRange(row, row+1)
 		}
 		// The terms range from long runs of consecutive rows to gaps that take three bytes to encode.
-		for _, term := range []string{fmt.Sprint("a", min(chance.IntN(200), 1)), fmt.Sprint("b", chance.IntN(100)),
-			fmt.Sprint("c", chance.IntN(20_000))} {
+		for _, term := range []string{fmt.Sprint("a", min(rng.IntN(200), 1)), fmt.Sprint("b", rng.IntN(100)),
+			fmt.Sprint("c", rng.IntN(20_000))} {
 			if b.Add([]byte(term), row); among.Has(row) {
 				want[term]++
 			}
@@ -153,9 +153,9 @@ func TestCountAmong(t *testing.T) {
 	}
 }
 
-func small(t testing.TB) []byte {
+func smallIndexFile(t testing.TB) []byte {
 	t.Helper()
-	b, _ := build(rand.New(rand.NewPCG(1, 2)), 200)
+	b, _ := buildRandomIndex(rand.New(rand.NewPCG(1, 2)), 200)
 	return write(t, func(w io.Writer) error { return b.Write(w, index.Part{Name: "a", Rows: 200}) })
 }
 
@@ -170,9 +170,9 @@ func readAll(file []byte) error {
 	return err
 }
 
-func TestEveryChangedByteIsFound(t *testing.T) {
+func TestIndexFileCorruptionAndTruncationAreDetected(t *testing.T) {
 	t.Parallel()
-	file := small(t)
+	file := smallIndexFile(t)
 	for i := 0; i < len(file); i += 7 {
 		changed := bytes.Clone(file)
 		changed[i] ^= 4
@@ -197,7 +197,7 @@ func FuzzFile(f *testing.F) {
 			t.Errorf("reading the file: got error %v, want nil or ErrDamaged", err)
 		}
 		if r, err := open(file); err == nil {
-			_, _ = found(r, 0, index.Prefix("a")) // must terminate without a panic
+			_, _ = scanRows(r, 0, index.Prefix("a")) // must terminate without a panic
 			_ = r.Scan(index.Prefix("a"), func(_ []byte, postings []index.Postings) {
 				for _, p := range postings {
 					_, _ = r.CountAmong(index.NewSet(rows), p)

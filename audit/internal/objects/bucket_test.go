@@ -35,10 +35,10 @@ func open(t *testing.T, c objects.BucketConfig) *objects.Bucket {
 	return b
 }
 
-func TestBucketErrorsAreNotMissingObjects(t *testing.T) {
+func TestBucketDoesNotReportErrorsAsMissingObjects(t *testing.T) {
 	t.Parallel()
 	storage := buckettest.Start(t)
-	o := put(t, open(t, config(storage, "")), "a", noise(10))
+	o := put(t, open(t, config(storage, "")), "a", pseudoRandomBytes(10))
 
 	for name, c := range map[string]struct {
 		change func(*objects.BucketConfig)
@@ -68,14 +68,14 @@ func TestBucketErrorsAreNotMissingObjects(t *testing.T) {
 	}
 }
 
-func TestBucketRetriesAndReturnsNoPartOfAListing(t *testing.T) {
+func TestBucketRetriesAndNeverReturnsPartialListing(t *testing.T) {
 	t.Parallel()
 	storage := buckettest.Start(t)
 	b := open(t, config(storage, ""))
 
 	var requests atomic.Int64
 	storage.Fail(func(*http.Request) bool { return requests.Add(1) < 3 })
-	wantListed(t, b, "", put(t, b, "a", noise(10)))
+	wantListed(t, b, "", put(t, b, "a", pseudoRandomBytes(10)))
 
 	for i := 0; i < 25 || storage.Real && i < 1000; i++ {
 		put(t, b, "b"+strings.Repeat("x", i%50)+strings.Repeat("y", i/50), nil)
@@ -88,7 +88,7 @@ func TestBucketRetriesAndReturnsNoPartOfAListing(t *testing.T) {
 }
 
 // The server at the endpoint may not be an object storage at all.
-func TestBucketRefusesStrangeResponses(t *testing.T) {
+func TestBucketRejectsNonS3Responses(t *testing.T) {
 	t.Parallel()
 	for name, respond := range map[string]http.HandlerFunc{
 		"a page":    func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "<html>Welcome</html>") },
@@ -122,7 +122,7 @@ func TestBucketRefusesStrangeResponses(t *testing.T) {
 	}
 }
 
-func TestBucketFindsCredentialsAsTheAWSSDKDoes(t *testing.T) {
+func TestBucketUsesAWSSDKCredentialChain(t *testing.T) {
 	storage := buckettest.Start(t)
 	for name, value := range map[string]string{
 		"AWS_ACCESS_KEY_ID": buckettest.AccessKeyID, "AWS_SECRET_ACCESS_KEY": buckettest.SecretAccessKey,
@@ -133,15 +133,15 @@ func TestBucketFindsCredentialsAsTheAWSSDKDoes(t *testing.T) {
 	}
 
 	b := open(t, objects.BucketConfig{URL: "s3://" + buckettest.Bucket, Endpoint: storage.Endpoint})
-	wantListed(t, b, "", put(t, b, "a", noise(1)))
+	wantListed(t, b, "", put(t, b, "a", pseudoRandomBytes(1)))
 }
 
-func TestCacheKeepsWhatWasReadLast(t *testing.T) {
+func TestCacheEvictsLeastRecentlyUsedBlock(t *testing.T) {
 	t.Parallel()
 	const block = 64 << 10
 	storage := buckettest.Start(t)
 	cache := objects.NewCache(open(t, config(storage, "")), 3*block+block/2)
-	content := noise(5 * block)
+	content := pseudoRandomBytes(5 * block)
 	o := put(t, cache, "a", content)
 
 	for i, step := range []struct{ at, size, requests int }{
@@ -161,23 +161,23 @@ func TestCacheKeepsWhatWasReadLast(t *testing.T) {
 	}
 }
 
-func TestCacheReadsAheadOfASequentialReader(t *testing.T) {
+func TestCacheReadsAheadForSequentialReader(t *testing.T) {
 	t.Parallel()
 	const size = 2 << 20
 	storage := buckettest.Start(t)
 	cache := objects.NewCache(open(t, config(storage, "")), 64<<20)
-	o := put(t, cache, "a", noise(size))
+	o := put(t, cache, "a", pseudoRandomBytes(size))
 	r, _ := cache.Open(t.Context(), o)
 
 	before := storage.Requests()
 	var got bytes.Buffer
 	_, err := io.CopyBuffer(struct{ io.Writer }{&got}, io.NewSectionReader(r, 0, size), make([]byte, 4096))
-	if n := storage.Requests() - before; n != 3 || err != nil || !bytes.Equal(got.Bytes(), noise(size)) {
+	if n := storage.Requests() - before; n != 3 || err != nil || !bytes.Equal(got.Bytes(), pseudoRandomBytes(size)) {
 		t.Errorf("read %d bytes in %d requests, error %v; want the whole object in 3 requests", got.Len(), n, err)
 	}
 }
 
-func TestARefusedWriteNamesTheSettingForEncryption(t *testing.T) {
+func TestDeniedWriteErrorMentionsEncryptionSetting(t *testing.T) {
 	t.Parallel()
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		http.Error(w, "<Error><Code>AccessDenied</Code></Error>", http.StatusForbidden)

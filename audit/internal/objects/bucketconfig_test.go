@@ -6,7 +6,7 @@ import (
 )
 
 // The test only computes URLs. It must not send requests, because these are real AWS addresses.
-func TestLocation(t *testing.T) {
+func TestLocationDerivesBaseURLAndPrefix(t *testing.T) {
 	t.Parallel()
 	for want, c := range map[string]BucketConfig{
 		"https://logs.s3.eu-west-1.amazonaws.com/ ":      {URL: "s3://logs/", Region: "eu-west-1"},

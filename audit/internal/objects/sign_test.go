@@ -10,7 +10,7 @@ import (
 )
 
 // The test sends no request and consults no other source of credentials.
-func TestTheOutputOfACredentialProcessStaysOutOfErrors(t *testing.T) {
+func TestCredentialProcessOutputIsOmittedFromErrors(t *testing.T) {
 	t.Parallel()
 	chain := defaultChain{provider: processcreds.NewProvider(`echo 'Notice {"SecretAccessKey": "hunter2"}'`)}
 	if _, err := chain.credentials(t.Context()); err == nil || strings.Contains(err.Error(), "hunter2") {

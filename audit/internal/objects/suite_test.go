@@ -18,7 +18,7 @@ import (
 )
 
 // testStore is an empty store under test.
-type subject struct {
+type testStore struct {
 	objects.Store
 	setDown func(down bool)
 	many    int // number of objects that fill more than one page of a listing
@@ -29,24 +29,24 @@ type subject struct {
 func TestStores(t *testing.T) {
 	t.Parallel()
 	storage := buckettest.Start(t)
-	bucket := func(t *testing.T) subject {
-		s := subject{open(t, config(storage, t.Name())), storage.SetDown, 45}
+	bucket := func(t *testing.T) testStore {
+		s := testStore{open(t, config(storage, t.Name())), storage.SetDown, 45}
 		if storage.Real {
 			s.many = 2100
 		}
 		return s
 	}
 
-	for kind, newStore := range map[string]func(*testing.T) subject{
-		"directory": directory,
+	for kind, newStore := range map[string]func(*testing.T) testStore{
+		"directory": newDirectoryStore,
 		"bucket":    bucket,
-		"cached": func(t *testing.T) subject {
+		"cached": func(t *testing.T) testStore {
 			s := bucket(t)
 			s.Store = objects.NewCache(s.Store, 200<<10)
 			return s
 		},
 	} {
-		for name, test := range map[string]func(*testing.T, subject){
+		for name, test := range map[string]func(*testing.T, testStore){
 			"ranges": testRanges, "listing": testListing, "missing": testMissing, "short": testShortContent,
 			"outage": testOutage,
 		} {
@@ -57,9 +57,9 @@ func TestStores(t *testing.T) {
 
 // newDirectoryStore returns a store in a directory. To simulate an outage, it replaces the parent directory
 // with a file.
-func directory(t *testing.T) subject {
+func newDirectoryStore(t *testing.T) testStore {
 	parent := filepath.Join(t.TempDir(), "disk")
-	return subject{objects.Dir(filepath.Join(parent, "archive")), func(down bool) {
+	return testStore{objects.Dir(filepath.Join(parent, "archive")), func(down bool) {
 		var err error
 		if down {
 			err = errors.Join(os.Rename(parent, parent+".away"), os.WriteFile(parent, nil, 0o600))
@@ -101,15 +101,15 @@ func wantListed(t *testing.T, s objects.Store, prefix string, want ...objects.Ob
 	}
 }
 
-func noise(size int) []byte {
+func pseudoRandomBytes(size int) []byte {
 	data := make([]byte, size)
 	rand.NewChaCha8([32]byte{}).Read(data)
 	return data
 }
 
-func testRanges(t *testing.T, s subject) {
+func testRanges(t *testing.T, s testStore) {
 	for _, size := range []int{0, 1, 300_000} {
-		content := noise(size)
+		content := pseudoRandomBytes(size)
 		o := put(t, s, fmt.Sprintf("packs/day=2026-12-25/a b+c~%d", size), content)
 		put(t, s, o.Name, content) // repeats the upload, as a client does after a lost response
 
@@ -128,12 +128,12 @@ func testRanges(t *testing.T, s subject) {
 	}
 }
 
-func testListing(t *testing.T, s subject) {
+func testListing(t *testing.T, s testStore) {
 	wantListed(t, s, "")
-	first := []objects.Object{put(t, s, "a-b", noise(1)), put(t, s, "a/b", noise(2)), put(t, s, "a0", noise(3))}
+	first := []objects.Object{put(t, s, "a-b", pseudoRandomBytes(1)), put(t, s, "a/b", pseudoRandomBytes(2)), put(t, s, "a0", pseudoRandomBytes(3))}
 	var many []objects.Object
 	for i := range s.many {
-		many = append(many, put(t, s, fmt.Sprintf("packs/day=%d/%05d", i*3/s.many, i), noise(i%7)))
+		many = append(many, put(t, s, fmt.Sprintf("packs/day=%d/%05d", i*3/s.many, i), pseudoRandomBytes(i%7)))
 	}
 
 	wantListed(t, s, "", append(first, many...)...)
@@ -143,8 +143,8 @@ func testListing(t *testing.T, s subject) {
 	wantListed(t, s, "other/")
 }
 
-func testMissing(t *testing.T, s subject) {
-	o, stays := put(t, s, "packs/a", noise(10)), put(t, s, "packs/ab", noise(10))
+func testMissing(t *testing.T, s testStore) {
+	o, stays := put(t, s, "packs/a", pseudoRandomBytes(10)), put(t, s, "packs/ab", pseudoRandomBytes(10))
 	if _, err := readAt(t, s, o, 0, 10); err != nil {
 		t.Fatal(err)
 	}
@@ -161,23 +161,23 @@ func testMissing(t *testing.T, s subject) {
 	wantListed(t, s, "", stays)
 }
 
-func testShortContent(t *testing.T, s subject) {
-	if err := s.Put(t.Context(), objects.Object{Name: "a", Size: 11}, bytes.NewReader(noise(10))); err == nil {
+func testShortContent(t *testing.T, s testStore) {
+	if err := s.Put(t.Context(), objects.Object{Name: "a", Size: 11}, bytes.NewReader(pseudoRandomBytes(10))); err == nil {
 		t.Error("Put of 10 bytes with a declared size of 11 succeeded, want an error")
 	}
 	wantListed(t, s, "")
 }
 
 // A store that is down must not look empty.
-func testOutage(t *testing.T, s subject) {
-	o := put(t, s, "a", noise(10))
+func testOutage(t *testing.T, s testStore) {
+	o := put(t, s, "a", pseudoRandomBytes(10))
 
 	s.setDown(true)
 	_, listErr := s.List(t.Context(), "")
 	_, readErr := readAt(t, s, o, 0, 10)
 	for what, err := range map[string]error{
 		"list": listErr, "read": readErr, "delete": s.Delete(t.Context(), "a"),
-		"put": s.Put(t.Context(), objects.Object{Name: "b", Size: 1}, bytes.NewReader(noise(1))),
+		"put": s.Put(t.Context(), objects.Object{Name: "b", Size: 1}, bytes.NewReader(pseudoRandomBytes(1))),
 	} {
 		if err == nil || errors.Is(err, fs.ErrNotExist) || errors.Is(err, io.EOF) {
 			t.Errorf("%s during the outage: got error %v, want a failure other than ErrNotExist or EOF", what, err)
@@ -186,7 +186,7 @@ func testOutage(t *testing.T, s subject) {
 
 	s.setDown(false)
 	wantListed(t, s, "", o)
-	if got, err := readAt(t, s, o, 0, 10); !bytes.Equal(got, noise(10)) {
+	if got, err := readAt(t, s, o, 0, 10); !bytes.Equal(got, pseudoRandomBytes(10)) {
 		t.Errorf("read after the outage = %x, %v; want the stored content", got, err)
 	}
 }

@@ -13,7 +13,7 @@ import (
 
 // buildSegmentAndPack returns a segment with the given record bodies, separated by the bytes in between,
 // and the pack made from it.
-func packed(t testing.TB, between []byte, bodies ...[]byte) (segment, file []byte) {
+func buildSegmentAndPack(t testing.TB, between []byte, bodies ...[]byte) (segment, file []byte) {
 	t.Helper()
 	var offsets []int64
 	for i, body := range bodies {
@@ -50,14 +50,14 @@ func unpack(file io.ReaderAt, size int) ([]byte, error) {
 	return io.ReadAll(io.NewSectionReader(r, 0, min(r.Size(), 8<<20)))
 }
 
-func ordinary(n int) (bodies [][]byte) {
+func sampleBodies(n int) (bodies [][]byte) {
 	for i := range n {
 		bodies = append(bodies, fmt.Appendf(nil, `{"kind":"decision","actor":{"subject":"okta/%d"},"path":"/%d"}`, i%3, i))
 	}
 	return bodies
 }
 
-func FuzzAPackReadsAsItsSegment(f *testing.F) {
+func FuzzPackRoundTrip(f *testing.F) {
 	for _, body := range []string{`no record`, `{"actor":{}}`, `{"actor":{"email":"}"}}`, "{\"path\":\"\xff\"}",
 		`{"actor":{"email":"a"},"actor":{}}`, `{"x":{"actor":{"a":{}}}}`, `{ "path" : "\u0061" }`} {
 		f.Add([]byte(body), []byte("torn"), uint16(1))
@@ -68,7 +68,7 @@ func FuzzAPackReadsAsItsSegment(f *testing.F) {
 		if len(body) == 0 || len(body) > audit.MaxBody || len(between)*int(repeat) > 200_000 {
 			t.Skip("the body is not a valid frame body, or the input is too long for a test")
 		}
-		segment, file := packed(t, bytes.Repeat(between, int(repeat)), append(ordinary(9), body, ordinary(1)[0])...)
+		segment, file := buildSegmentAndPack(t, bytes.Repeat(between, int(repeat)), append(sampleBodies(9), body, sampleBodies(1)[0])...)
 		if got, err := unpack(bytes.NewReader(file), len(file)); err != nil || !bytes.Equal(got, segment) {
 			t.Errorf("a segment of %d bytes was unpacked to %d bytes with error %v, want identical bytes",
 				len(segment), len(got), err)
@@ -76,22 +76,22 @@ func FuzzAPackReadsAsItsSegment(f *testing.F) {
 	})
 }
 
-func TestManyDifferentActorsAreReadBack(t *testing.T) {
+func TestPackRoundTripWithManyDistinctActors(t *testing.T) {
 	t.Parallel()
 	var bodies [][]byte
 	for i := range 100 { // more actors than fit in the dictionary
 		bodies = append(bodies, fmt.Appendf(nil, `{"actor":{"subject":"s","signing_kid":"%060000d"}}`, i))
 	}
-	segment, file := packed(t, nil, append(bodies, ordinary(20)...)...)
+	segment, file := buildSegmentAndPack(t, nil, append(bodies, sampleBodies(20)...)...)
 	if got, err := unpack(bytes.NewReader(file), len(file)); err != nil || !bytes.Equal(got, segment) {
 		t.Errorf("a segment of %d bytes was unpacked to %d bytes with error %v, want identical bytes",
 			len(segment), len(got), err)
 	}
 }
 
-func TestDamageStaysInItsBlock(t *testing.T) {
+func TestDamageAffectsOnlyItsOwnBlock(t *testing.T) {
 	t.Parallel()
-	segment, file := packed(t, nil, ordinary(40)...)
+	segment, file := buildSegmentAndPack(t, nil, sampleBodies(40)...)
 	file[bytes.Index(file, []byte(`"path":"/0"`))+2] ^= 1
 
 	got, err := unpack(bytes.NewReader(file), len(file))
@@ -110,25 +110,25 @@ func TestDamageStaysInItsBlock(t *testing.T) {
 }
 
 // failingReader fails every read at an offset between 0 and before, exclusive.
-type failing struct {
+type failingReader struct {
 	io.ReaderAt
 	before int64
 }
 
 var errOutage = errors.New("outage")
 
-func (f failing) ReadAt(p []byte, offset int64) (int, error) {
+func (f failingReader) ReadAt(p []byte, offset int64) (int, error) {
 	if 0 < offset && offset < f.before {
 		return 0, errOutage
 	}
 	return f.ReaderAt.ReadAt(p, offset)
 }
 
-func TestAFailureToReadIsNoDamage(t *testing.T) {
+func TestReadErrorIsNotReportedAsDamage(t *testing.T) {
 	t.Parallel()
-	_, file := packed(t, nil, ordinary(40)...)
+	_, file := buildSegmentAndPack(t, nil, sampleBodies(40)...)
 	for _, before := range []int{len(file) / 4, len(file)} {
-		if _, err := unpack(failing{bytes.NewReader(file), int64(before)}, len(file)); !errors.Is(err, errOutage) {
+		if _, err := unpack(failingReader{bytes.NewReader(file), int64(before)}, len(file)); !errors.Is(err, errOutage) {
 			t.Errorf("reads fail before byte %d: got error %v, want the reader's own error", before, err)
 		}
 	}

@@ -16,7 +16,7 @@ import (
 
 // Missing records do not count as tampering while an aggregator that may hold them has not been read.
 // Changed records always do.
-func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
+func TestUnavailableAggregatorIsNotReportedAsTampering(t *testing.T) {
 	t.Parallel()
 	aggregator := func(name string, state iapmeshv1.NodeState) *iapmeshv1.Node {
 		return &iapmeshv1.Node{Id: "n-" + name, Name: name, State: state,
@@ -77,18 +77,18 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 
 // hostileAggregator is a fake aggregator that responds with the same frames a given number of times, or
 // forever if times is negative.
-type hostile struct {
+type hostileAggregator struct {
 	iapmeshv1.AuditServiceClient
 	grpc.ClientStream
 	frames []byte
 	times  int
 }
 
-func (h hostile) Fetch(context.Context, *iapmeshv1.FetchRequest, ...grpc.CallOption) (iapmeshv1.AuditService_FetchClient, error) {
+func (h hostileAggregator) Fetch(context.Context, *iapmeshv1.FetchRequest, ...grpc.CallOption) (iapmeshv1.AuditService_FetchClient, error) {
 	return &h, nil
 }
 
-func (h *hostile) Recv() (*iapmeshv1.FetchResponse, error) {
+func (h *hostileAggregator) Recv() (*iapmeshv1.FetchResponse, error) {
 	if h.times--; h.times == -1 {
 		return nil, io.EOF
 	}
@@ -96,7 +96,7 @@ func (h *hostile) Recv() (*iapmeshv1.FetchResponse, error) {
 		Part: &iapmeshv1.FetchResponse_Frames{Frames: h.frames}}, nil
 }
 
-func TestAStolenAggregatorCannotHaveNothingProved(t *testing.T) {
+func TestProveRejectsEmptyOrInvalidAggregatorResponse(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -106,15 +106,15 @@ func TestAStolenAggregatorCannotHaveNothingProved(t *testing.T) {
 		Body: []byte("iapmesh/audit/v2/m/n-one/1\nother lines\n\n")})
 
 	for name, tc := range map[string]struct {
-		answer hostile
+		answer hostileAggregator
 		joined *timestamppb.Timestamp
 		want   string
 	}{
-		"it sends nothing":             {hostile{}, nil, "have no records from node one"},
-		"it sends what nobody signed":  {hostile{frames: unsigned, times: 1}, nil, "have no records from node one"},
-		"it sends a newer format":      {hostile{frames: newer, times: 1}, timestamppb.Now(), "written by a newer iapmesh"},
-		"the node has just joined":     {hostile{}, timestamppb.Now(), ""},
-		"it sends duplicates for ever": {hostile{frames: unsigned, times: -1}, nil, "too much of its response is invalid"},
+		"it sends nothing":             {hostileAggregator{}, nil, "have no records from node one"},
+		"it sends what nobody signed":  {hostileAggregator{frames: unsigned, times: 1}, nil, "have no records from node one"},
+		"it sends a newer format":      {hostileAggregator{frames: newer, times: 1}, timestamppb.Now(), "written by a newer iapmesh"},
+		"the node has just joined":     {hostileAggregator{}, timestamppb.Now(), ""},
+		"it sends duplicates for ever": {hostileAggregator{frames: unsigned, times: -1}, nil, "too much of its response is invalid"},
 	} {
 		n := &iapmeshv1.Node{Id: "n-one", Name: "one", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, EnrolledAt: tc.joined}
 		p := (&Check{Nodes: []*iapmeshv1.Node{n}, Aggregators: []Source{{n, tc.answer}}}).Prove(t.Context())

@@ -17,13 +17,13 @@ import (
 )
 
 // fakeAuditLog holds records in chronological order, and supports the filters that List depends on.
-type log struct {
+type fakeAuditLog struct {
 	records  []access.Record
 	old      bool // simulates an aggregator that ignores first_events
 	searches int
 }
 
-func (l *log) Search(_ context.Context, req *iapmeshv1.QueryRequest) (*access.Found, error) {
+func (l *fakeAuditLog) Search(_ context.Context, req *iapmeshv1.QueryRequest) (*access.Found, error) {
 	l.searches++
 	found := slices.DeleteFunc(slices.Clone(l.records), func(r access.Record) bool {
 		return r.IsEvent() != (req.Kind == "event") || !r.IsEvent() && req.Kind != "" && req.Kind != string(r.Kind) ||
@@ -40,8 +40,8 @@ func (l *log) Search(_ context.Context, req *iapmeshv1.QueryRequest) (*access.Fo
 
 // newLog returns a log with 130 terminal recordings on three servers. Two recordings begin each second, and
 // each begins the given duration after its decision record.
-func newLog(after time.Duration) *log {
-	l := new(log)
+func newLog(after time.Duration) *fakeAuditLog {
+	l := new(fakeAuditLog)
 	for i := range 130 {
 		at := time.Unix(int64(10_000+i/2), 0)
 		for _, r := range []audit.Record{
@@ -62,7 +62,7 @@ func newLog(after time.Duration) *log {
 	return l
 }
 
-func TestEachRecordingIsOnOnePage(t *testing.T) {
+func TestListPaginationReturnsEachRecordingOnce(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		after  time.Duration
@@ -112,7 +112,7 @@ func TestEachRecordingIsOnOnePage(t *testing.T) {
 func TestRestartsAreSearchedOnlyForUnfinishedRecordings(t *testing.T) {
 	t.Parallel()
 	began, restarted := time.Unix(100, 0), time.Unix(200, 0)
-	l := &log{records: []access.Record{
+	l := &fakeAuditLog{records: []access.Record{
 		{Record: audit.Record{Kind: audit.KindRun, Node: "steady", Time: time.Unix(50, 0)}},
 		{Record: audit.Record{Kind: audit.KindRun, Node: "killed", Time: restarted}},
 	}}

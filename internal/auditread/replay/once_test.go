@@ -48,7 +48,7 @@ func (s *shell) command(text string) {
 	s.want = append(s.want, line)
 }
 
-func TestEachLineIsWrittenOnce(t *testing.T) {
+func TestRandomShellSessionShowsEachLineOnce(t *testing.T) {
 	t.Parallel()
 	clears := []string{"\x1b[H\x1b[J", "\x1b[H\x1b[2J\x1b[3J", "\x1b[1J\x1b[H", "\x1bc",
 		"\x1b[?1049h\x1b[?1049l"}

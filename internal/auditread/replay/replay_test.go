@@ -100,7 +100,7 @@ func screens(film *replay.Film) (all []string) {
 }
 
 // Each golden .txt file in testdata has the transcript and the last screen. UPDATE=1 regenerates the files.
-func TestRealPrograms(t *testing.T) {
+func TestRealProgramOutputMatchesGoldenFiles(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"bash", "top", "vim"} {
 		var film replay.Film
@@ -118,7 +118,7 @@ func TestRealPrograms(t *testing.T) {
 	}
 }
 
-func TestTranscript(t *testing.T) {
+func TestTranscriptRendersTerminalSequencesAndEvents(t *testing.T) {
 	t.Parallel()
 	missing := prints("two\r\n")
 	missing.Missing = 2
@@ -185,7 +185,7 @@ func TestTranscript(t *testing.T) {
 	}
 }
 
-func TestFilm(t *testing.T) {
+func TestFilmRecordsScreensWithStylesAndCursor(t *testing.T) {
 	t.Parallel()
 	var film replay.Film
 	render(false, &film, resize(10, 2), prints("\x1b[1;34mdir"), after(0.01, prints("\x1b[m \x1b[8;31;41mx\x1b[m")),
@@ -207,7 +207,7 @@ var costly = []string{"\n", "x\n", "\x1b[2J", "\x1bc", "\x1b[?1049hx\n\x1b[?1049
 	"\x1b[?69h\x1b[2;999s\x1b[L", "\x1b[41m\x1b[J", "\x1b]8;;link\ax", "x\by\b"}
 
 // This test is not parallel, because it measures the heap.
-func TestMemoryIsBounded(t *testing.T) {
+func TestRendererMemoryIsBounded(t *testing.T) {
 	heap := func() int64 {
 		var stats runtime.MemStats
 		runtime.GC()
@@ -234,7 +234,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	r.Finish()
 }
 
-func TestHalt(t *testing.T) {
+func TestHaltStopsRenderingAndReportsSkippedBytes(t *testing.T) {
 	t.Parallel()
 	var got []string
 	r := replay.New(func(l replay.Line) { got = append(got, l.Text) }, nil)
@@ -284,8 +284,8 @@ func FuzzRender(f *testing.F) {
 			}
 
 			got += strings.Join(screens(&film), "\n")
-			steers := func(r rune) bool { return !unicode.IsGraphic(r) && r != '\n' && r != '\t' }
-			if strings.ContainsFunc(got, steers) || !utf8.ValidString(got) {
+			isControl := func(r rune) bool { return !unicode.IsGraphic(r) && r != '\n' && r != '\t' }
+			if strings.ContainsFunc(got, isControl) || !utf8.ValidString(got) {
 				t.Errorf("output has control characters or invalid UTF-8, want plain text: %q", got)
 			}
 		}

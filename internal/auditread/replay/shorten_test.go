@@ -10,7 +10,7 @@ import (
 )
 
 // The escape sequences are what bash 5.2 sends on a screen that is 10 columns wide.
-func TestACommandThatLosesARowReadsAsItRan(t *testing.T) {
+func TestShortenedWrappedCommandIsShownAsExecuted(t *testing.T) {
 	t.Parallel()
 	const (
 		up        = "\x1b[A"

@@ -10,7 +10,7 @@ import (
 
 func TestFullTextFollowsItsStatement(t *testing.T) {
 	t.Parallel()
-	source := has(
+	source := aggregatorWith(
 		piece(1, "statement", "", "masked", "true", "sql", "DO '*'", "account", "reader"),
 		piece(2, "full_text", "DO ", "statement", "1"),
 		piece(3, "full_text", "'x'", "statement", "1"),

@@ -44,7 +44,7 @@ func (a *aggregator) Recv() (event, error) {
 	return next, nil
 }
 
-func has(events ...event) *aggregator { return &aggregator{events: events} }
+func aggregatorWith(events ...event) *aggregator { return &aggregator{events: events} }
 
 // piece returns piece number n, with a timestamp of n half seconds. details are alternating names and
 // values.
@@ -84,9 +84,9 @@ func write(to func(io.Writer) *transcript.Writer, aggregators ...*aggregator) (s
 	return text.String(), result.Incomplete, err
 }
 
-func TestCast(t *testing.T) {
+func TestCastWriterProducesAsciicast(t *testing.T) {
 	t.Parallel()
-	got, _, err := write(transcript.NewCast, has(piece(1, "resize", "", "columns", "100", "rows", "99999"),
+	got, _, err := write(transcript.NewCast, aggregatorWith(piece(1, "resize", "", "columns", "100", "rows", "99999"),
 		out(2, "\x1b[1m\xe2\x82"), out(3, "\xac\xff😀\n"), piece(4, "output", "a\n"),
 		piece(5, "command", "", "command", "sh"), piece(6, "input", "id\n"), out(7, "[iapmesh: x]"), end(8)))
 
@@ -106,7 +106,7 @@ func TestCast(t *testing.T) {
 	}
 }
 
-func TestText(t *testing.T) {
+func TestTextWriterEscapesOutputAndNotesMissingPieces(t *testing.T) {
 	t.Parallel()
 	stripped := func(e event) { e.Record = audit.WithoutContent(e.Record) }
 	const one = "[iapmesh: The recording is not complete: 1 piece is missing.]\n"
@@ -115,30 +115,30 @@ func TestText(t *testing.T) {
 		want    string // expected prefix of the text
 		missing bool
 	}{
-		"escaped": {from: []*aggregator{has(out(1, "<b>\x1b]0;\u009b\u202e\xff\rü\r"), out(2, "\n\xe2"), end(3))},
+		"escaped": {from: []*aggregator{aggregatorWith(out(1, "<b>\x1b]0;\u009b\u202e\xff\rü\r"), out(2, "\n\xe2"), end(3))},
 			want: `<b>\x1b]0;\u009b\u202e\xff\rü` + "\n" + `\xe2` + "\n"},
-		"copies and parts": {from: []*aggregator{has(out(1, "a"), changed(out(2, "b"), stripped)),
-			has(out(2, "b"), out(3, "c"), out(2, "b"), end(4))}, want: "abc\n"},
-		"a gap": {from: []*aggregator{has(out(1, "a"), out(3, "c"), end(4))}, missing: true,
+		"copies and parts": {from: []*aggregator{aggregatorWith(out(1, "a"), changed(out(2, "b"), stripped)),
+			aggregatorWith(out(2, "b"), out(3, "c"), out(2, "b"), end(4))}, want: "abc\n"},
+		"a gap": {from: []*aggregator{aggregatorWith(out(1, "a"), out(3, "c"), end(4))}, missing: true,
 			want: "a\n[iapmesh: 1 piece is missing]\nc\n" + one},
-		"no beginning": {from: []*aggregator{has(end(3))}, missing: true, want: "[iapmesh: 2 pieces are missing]\n"},
-		"content was removed": {from: []*aggregator{has(changed(out(1, "a"), stripped), end(2))}, missing: true,
+		"no beginning": {from: []*aggregator{aggregatorWith(end(3))}, missing: true, want: "[iapmesh: 2 pieces are missing]\n"},
+		"content was removed": {from: []*aggregator{aggregatorWith(changed(out(1, "a"), stripped), end(2))}, missing: true,
 			want: "[iapmesh: 1 piece is missing]\n" + one},
-		"no end": {from: []*aggregator{has(out(1, "a"))}, want: "a\n[iapmesh: The end of the recording is missing"},
-		"other events": {from: []*aggregator{has(piece(1, "command", "", "text", "ls\n"), piece(2, "cut", ""), end(3))},
+		"no end": {from: []*aggregator{aggregatorWith(out(1, "a"))}, want: "a\n[iapmesh: The end of the recording is missing"},
+		"other events": {from: []*aggregator{aggregatorWith(piece(1, "command", "", "text", "ls\n"), piece(2, "cut", ""), end(3))},
 			want: "[iapmesh: command text=\"ls\\n\"]\n[iapmesh: the rest was not recorded]\n"},
-		"like a note": {from: []*aggregator{has(out(1, "[iapmesh: a]\n[\u0456apmesh: b]\n\u034f[c]\n\uff3bd]\n  [iap"),
+		"like a note": {from: []*aggregator{aggregatorWith(out(1, "[iapmesh: a]\n[\u0456apmesh: b]\n\u034f[c]\n\uff3bd]\n  [iap"),
 			out(2, "mesh: e] [f]:"), end(3))},
 			want: "\\[iapmesh\\: a]\n\\[\u0456apmesh: b]\n\u034f\\[c]\n\\\uff3bd]\n  [iapmesh\\: e] [f]:\n"},
-		"input": {from: []*aggregator{has(piece(1, "input", "a", "channel", "1"), piece(2, "input", "b", "channel", "1"),
+		"input": {from: []*aggregator{aggregatorWith(piece(1, "input", "a", "channel", "1"), piece(2, "input", "b", "channel", "1"),
 			out(3, "c"), piece(4, "input", "d", "channel", "2"), piece(5, "cut", "", "of", "input"), out(6, "e"), end(7))},
 			want: "[iapmesh: input channel=\"1\"]\nab\n[iapmesh: output]\nc\n[iapmesh: input channel=\"2\"]\nd\n" +
 				"[iapmesh: the rest of the input was not recorded]\ne\n"},
-		"another node": {from: []*aggregator{has(out(1, "a"), changed(out(2, "x"), func(e event) { e.Id = "px-2/run/2" }),
+		"another node": {from: []*aggregator{aggregatorWith(out(1, "a"), changed(out(2, "x"), func(e event) { e.Id = "px-2/run/2" }),
 			out(2, "b"), end(3))}, want: "ab\n" + `[iapmesh: Showing the events of request "4f1c20b7" at node "px-1".`},
 		"an answer breaks off": {from: []*aggregator{{events: []event{out(1, "a")}, err: io.ErrClosedPipe}},
 			missing: true, want: "a\n[iapmesh: The end"},
-		"an aggregator is down": {from: []*aggregator{has(end(1)), {err: io.ErrClosedPipe}},
+		"an aggregator is down": {from: []*aggregator{aggregatorWith(end(1)), {err: io.ErrClosedPipe}},
 			want: "[iapmesh: More pieces may be on an aggregator that could not be read completely: aggregator agg-1"},
 	} {
 		got, missing, err := write(transcript.NewText, c.from...)
@@ -148,7 +148,7 @@ func TestText(t *testing.T) {
 		}
 	}
 
-	if _, _, err := write(transcript.NewText, has()); !fault.Is(err, fault.NotFound) {
+	if _, _, err := write(transcript.NewText, aggregatorWith()); !fault.Is(err, fault.NotFound) {
 		t.Errorf("reading a recording without events: got error %v, want NotFound", err)
 	}
 }
@@ -164,9 +164,9 @@ func FuzzWrite(f *testing.F) {
 			return
 		}
 
-		text, _, _ := write(transcript.NewText, has(out(1, a), out(2, b), end(3)))
-		whole, _, _ := write(transcript.NewText, has(out(1, a+b), end(2)))
-		cast, _, _ := write(transcript.NewCast, has(out(1, a), out(2, b), end(3)))
+		text, _, _ := write(transcript.NewText, aggregatorWith(out(1, a), out(2, b), end(3)))
+		whole, _, _ := write(transcript.NewText, aggregatorWith(out(1, a+b), end(2)))
+		cast, _, _ := write(transcript.NewCast, aggregatorWith(out(1, a), out(2, b), end(3)))
 
 		played := ""
 		for _, line := range strings.Split(strings.TrimSpace(cast), "\n")[1:] {
@@ -178,9 +178,9 @@ func FuzzWrite(f *testing.F) {
 			played += data
 		}
 
-		steers := func(r rune) bool { return unicode.IsControl(r) && r != '\n' && r != '\t' }
+		isControl := func(r rune) bool { return unicode.IsControl(r) && r != '\n' && r != '\t' }
 		if text != whole || played != string([]rune(a+b)) || !utf8.ValidString(text+cast) ||
-			strings.ContainsFunc(text+cast, steers) || strings.Contains("\n"+text, "\n[") ||
+			strings.ContainsFunc(text+cast, isControl) || strings.Contains("\n"+text, "\n[") ||
 			strings.Contains(text, "[iapmesh:") {
 			t.Errorf("text = %q, cast = %q; want output that is independent of the split, valid UTF-8, and free of control characters and fake notes",
 				text, cast)

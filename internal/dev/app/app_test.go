@@ -50,7 +50,7 @@ func request(t *testing.T, method, url string, body io.Reader) *http.Request {
 	return r
 }
 
-func TestEchoShowsWhatReachedIt(t *testing.T) {
+func TestEchoReportsRequestDetails(t *testing.T) {
 	t.Parallel()
 	s := serve(t, app.NewEcho(app.Config{Region: "eu-west"}))
 	r := request(t, http.MethodPatch, s.URL+"/a//b/../c%2Fd?x=1&x=2", strings.NewReader("twelve bytes"))
@@ -74,7 +74,7 @@ func TestEchoShowsWhatReachedIt(t *testing.T) {
 	}
 }
 
-func TestEchoAnswersAsItIsTold(t *testing.T) {
+func TestEchoHonorsStatusDelayAndBytesParameters(t *testing.T) {
 	t.Parallel()
 	s := serve(t, app.NewEcho(app.Config{}))
 	began := time.Now()
@@ -94,10 +94,10 @@ func TestEchoAnswersAsItIsTold(t *testing.T) {
 	}
 }
 
-func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
+func TestPagesGreetOnlyVerifiedUsers(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
-	m := newMint(t)
+	m := newFakeJWKS(t)
 	tk := goodToken(m.announce("k1"), now)
 	tk.claims["name"] = "Ana <script>"
 	assertion := tk.sign(t)
@@ -146,10 +146,10 @@ func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
 	}
 }
 
-func TestBillingAsData(t *testing.T) {
+func TestBillingReturnsJSONInvoiceOnlyWithAssertion(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
-	m := newMint(t)
+	m := newFakeJWKS(t)
 	key := m.announce("k1")
 	s := serve(t, app.NewBilling(m.config()))
 
@@ -170,7 +170,7 @@ func TestBillingAsData(t *testing.T) {
 	}
 }
 
-func TestWebSocketReturnsMessages(t *testing.T) {
+func TestWebSocketEchoesMessagesForAllowedOrigins(t *testing.T) {
 	t.Parallel()
 	s := serve(t, app.NewEcho(app.Config{Origins: []string{"app.example.com"}}))
 	dial := func(origin string) (*websocket.Conn, *http.Response, error) {
@@ -213,7 +213,7 @@ func TestWebSocketReturnsMessages(t *testing.T) {
 	}
 }
 
-func TestEventsStream(t *testing.T) {
+func TestServerSentEventsAreStreamedAsSent(t *testing.T) {
 	t.Parallel()
 	s := serve(t, app.NewEcho(app.Config{}))
 	answer, body := send(t, request(t, http.MethodGet, s.URL+"/sse?interval=1ms&count=3", nil))
@@ -253,7 +253,7 @@ func TestEventsStream(t *testing.T) {
 	}
 }
 
-func TestUploadIsReadAsItArrives(t *testing.T) {
+func TestUploadIsStreamedAndRateLimited(t *testing.T) {
 	t.Parallel()
 	s := serve(t, app.NewEcho(app.Config{}))
 	body := bytes.Repeat([]byte("0123456789"), 50_000)

@@ -23,15 +23,15 @@ const (
 )
 
 // fakeJWKS serves a JSON Web Key Set in place of the mesh.
-type mint struct {
+type fakeJWKS struct {
 	t      *testing.T
 	server *httptest.Server
 	mu     sync.Mutex // guards keys
 	keys   []jose.JSONWebKey
 }
 
-func newMint(t *testing.T) *mint {
-	m := &mint{t: t}
+func newFakeJWKS(t *testing.T) *fakeJWKS {
+	m := &fakeJWKS{t: t}
 	m.server = httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		m.mu.Lock()
 		defer m.mu.Unlock()
@@ -41,7 +41,7 @@ func newMint(t *testing.T) *mint {
 	return m
 }
 
-func (m *mint) change(f func()) {
+func (m *fakeJWKS) change(f func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	f()
@@ -55,7 +55,7 @@ func newKey(t testing.TB) *ecdsa.PrivateKey {
 	return key
 }
 
-func (m *mint) announce(kid string) *ecdsa.PrivateKey {
+func (m *fakeJWKS) announce(kid string) *ecdsa.PrivateKey {
 	key := newKey(m.t)
 	m.change(func() {
 		m.keys = append(m.keys, jose.JSONWebKey{Key: key.Public(), KeyID: kid, Algorithm: "ES256", Use: "sig"})
@@ -63,7 +63,7 @@ func (m *mint) announce(kid string) *ecdsa.PrivateKey {
 	return key
 }
 
-func (m *mint) config() app.Config {
+func (m *fakeJWKS) config() app.Config {
 	return app.Config{JWKS: []string{m.server.URL}, Issuer: issuer, Audience: group, Client: m.server.Client()}
 }
 

@@ -36,7 +36,7 @@ func TestLeafIsVerifiedByTheRoot(t *testing.T) {
 	}
 }
 
-func TestRootSpeaksForLoopbackOnly(t *testing.T) {
+func TestRootIssuesOnlyForLoopbackHosts(t *testing.T) {
 	t.Parallel()
 	a, err := ca.Open(t.TempDir())
 	if err != nil {
@@ -54,7 +54,7 @@ func TestRootSpeaksForLoopbackOnly(t *testing.T) {
 	}
 }
 
-func TestPermitWidensANewRoot(t *testing.T) {
+func TestOpenPermitsExtraDomainsAndNetworks(t *testing.T) {
 	t.Parallel()
 	a, err := ca.Open(t.TempDir(), "mesh.test", "10.0.0.0/8")
 	if err != nil {
@@ -73,7 +73,7 @@ func TestPermitWidensANewRoot(t *testing.T) {
 	}
 }
 
-func TestOpenKeepsTheRoot(t *testing.T) {
+func TestConcurrentOpensShareOneRoot(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	const openers = 8
@@ -108,7 +108,7 @@ func TestOpenKeepsTheRoot(t *testing.T) {
 	}
 }
 
-func TestFilesHoldOnlyWhatTheirModeAllows(t *testing.T) {
+func TestOnlyPrivateKeyFilesHaveMode0600(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	a, err := ca.Open(dir)

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-func TestSignaturesHaveTheFullWidthThatWineNeeds(t *testing.T) {
+func TestSignatureIntegersAreFullWidthForWine(t *testing.T) {
 	t.Parallel()
 	a, err := ca.Open(t.TempDir())
 	if err != nil {

@@ -32,7 +32,7 @@ func TestSignInYieldsVerifiedClaims(t *testing.T) {
 
 	for _, user := range setup.provider.Users() {
 		before := time.Now().Unix()
-		query := setup.arrived(setup.browser.SignIn(t.Context(), setup.authorizeURL(oauth2.SetAuthURLParam("prompt", "login")),
+		query := setup.callbackQuery(setup.browser.SignIn(t.Context(), setup.authorizeURL(oauth2.SetAuthURLParam("prompt", "login")),
 			user.Username, user.Password))
 		if query.Get("state") != "the state" {
 			t.Errorf("%s: state = %q, want \"the state\"", user.Username, query.Get("state"))
@@ -91,14 +91,14 @@ func TestWrongPasswordShowsTheFormAgain(t *testing.T) {
 		// The same form must then accept the correct password.
 		page, err = setup.browser.Submit(t.Context(), page, forms[0],
 			map[string]string{"username": "ANA@example.com ", "password": setup.password("ana@example.com")})
-		if setup.arrived(page, err).Get("code") == "" {
+		if setup.callbackQuery(page, err).Get("code") == "" {
 			t.Errorf("%s: the callback has no code after the correct password, want one", test.name)
 		}
 		setup.provider.EndSessions()
 	}
 }
 
-func TestRequestsThatAreRefused(t *testing.T) {
+func TestAuthorizeRejectsInvalidRequests(t *testing.T) {
 	t.Parallel()
 	setup := start(t, nil)
 	good := setup.authorizeURL()
@@ -164,11 +164,11 @@ func TestRequestsThatAreRefused(t *testing.T) {
 	}
 }
 
-func TestCodesWorkOnceForWhoAskedAndSoon(t *testing.T) {
+func TestCodeIsSingleUseBoundToRequestAndExpires(t *testing.T) {
 	t.Parallel()
 	setup := start(t, nil)
 	newCode := func() string {
-		return setup.arrived(setup.browser.SignIn(t.Context(), setup.authorizeURL(), "ana@example.com",
+		return setup.callbackQuery(setup.browser.SignIn(t.Context(), setup.authorizeURL(), "ana@example.com",
 			setup.password("ana@example.com"))).Get("code")
 	}
 	refused := func(name string, config oauth2.Config, code, verifier, want string) {
@@ -202,7 +202,7 @@ func TestCodesWorkOnceForWhoAskedAndSoon(t *testing.T) {
 	refused("after a minute", setup.oauth, code, verifier, "invalid_grant")
 }
 
-func TestSessionSparesTheFormUntilItIsAskedForOrOver(t *testing.T) {
+func TestSessionSkipsLoginFormUnlessForcedOrExpired(t *testing.T) {
 	t.Parallel()
 	setup := start(t, nil)
 	showsForm := func(options ...oauth2.AuthCodeOption) bool {
@@ -215,16 +215,16 @@ func TestSessionSparesTheFormUntilItIsAskedForOrOver(t *testing.T) {
 	}
 	param := oauth2.SetAuthURLParam
 
-	first, _ := setup.exchange(setup.arrived(setup.browser.SignIn(t.Context(), setup.authorizeURL(), "ana@example.com",
+	first, _ := setup.exchange(setup.callbackQuery(setup.browser.SignIn(t.Context(), setup.authorizeURL(), "ana@example.com",
 		setup.password("ana@example.com"))).Get("code"))
 	setup.clock.Add(30)
-	again, _ := setup.exchange(setup.arrived(setup.browser.Get(t.Context(), setup.authorizeURL())).Get("code"))
+	again, _ := setup.exchange(setup.callbackQuery(setup.browser.Get(t.Context(), setup.authorizeURL())).Get("code"))
 	if first.AuthTime != again.AuthTime || first.Subject != again.Subject {
 		t.Errorf("auth_time = %d for %s, then %d for %s; want the same values, because the session is reused",
 			first.AuthTime, first.Subject, again.AuthTime, again.Subject)
 	}
 
-	if setup.arrived(setup.browser.Get(t.Context(), setup.authorizeURL(param("prompt", "none")))).Get("code") == "" {
+	if setup.callbackQuery(setup.browser.Get(t.Context(), setup.authorizeURL(param("prompt", "none")))).Get("code") == "" {
 		t.Error("prompt=none with a session returned no code, want one")
 	}
 	for name, shown := range map[string]bool{
@@ -253,13 +253,13 @@ func TestSessionSparesTheFormUntilItIsAskedForOrOver(t *testing.T) {
 	}
 }
 
-func TestWhoIsSignedInCanBeChosen(t *testing.T) {
+func TestSelectAccountOffersSignedInUser(t *testing.T) {
 	t.Parallel()
 	setup := start(t, nil)
-	first, _ := setup.exchange(setup.arrived(setup.browser.SignIn(t.Context(), setup.authorizeURL(), "ana@example.com",
+	first, _ := setup.exchange(setup.callbackQuery(setup.browser.SignIn(t.Context(), setup.authorizeURL(), "ana@example.com",
 		setup.password("ana@example.com"))).Get("code"))
 
-	choose := func(options ...oauth2.AuthCodeOption) (*http.Response, []dev.Form) {
+	loadForms := func(options ...oauth2.AuthCodeOption) (*http.Response, []dev.Form) {
 		t.Helper()
 		page, err := setup.browser.Get(t.Context(), setup.authorizeURL(options...))
 		if err != nil {
@@ -273,20 +273,20 @@ func TestWhoIsSignedInCanBeChosen(t *testing.T) {
 	}
 
 	selectAccount := oauth2.SetAuthURLParam("prompt", "select_account")
-	page, forms := choose(selectAccount)
+	page, forms := loadForms(selectAccount)
 	if len(forms) != 2 {
 		t.Fatalf("the account chooser has %d forms, want 2: one for another account and one for ana", len(forms))
 	}
-	chosen, _ := setup.exchange(setup.arrived(setup.browser.Submit(t.Context(), page, forms[1], nil)).Get("code"))
+	chosen, _ := setup.exchange(setup.callbackQuery(setup.browser.Submit(t.Context(), page, forms[1], nil)).Get("code"))
 	if chosen.Subject != first.Subject || chosen.AuthTime != first.AuthTime {
 		t.Errorf("claims after choosing the account = %+v, want the subject and auth_time of %+v", chosen, first)
 	}
 
-	if _, forms := choose(selectAccount, oauth2.SetAuthURLParam("max_age", "0")); len(forms) != 1 {
+	if _, forms := loadForms(selectAccount, oauth2.SetAuthURLParam("max_age", "0")); len(forms) != 1 {
 		t.Error("the account chooser offers a session that is older than max_age, want only the login form")
 	}
 
-	page, login := choose(oauth2.SetAuthURLParam("prompt", "login"))
+	page, login := loadForms(oauth2.SetAuthURLParam("prompt", "login"))
 	forms[1].Fields["request"] = login[0].Fields["request"]
 	if arrived, err := setup.browser.Submit(t.Context(), page, forms[1], nil); err != nil ||
 		arrived.StatusCode != http.StatusUnauthorized {
@@ -298,7 +298,7 @@ func TestEndSessionSignsOut(t *testing.T) {
 	t.Parallel()
 	setup := start(t, nil)
 	signIn := func() *oauth2.Token {
-		_, token := setup.exchange(setup.arrived(setup.browser.SignIn(t.Context(), setup.authorizeURL(), "ana@example.com",
+		_, token := setup.exchange(setup.callbackQuery(setup.browser.SignIn(t.Context(), setup.authorizeURL(), "ana@example.com",
 			setup.password("ana@example.com"))).Get("code"))
 		return token
 	}
@@ -348,7 +348,7 @@ func TestEndSessionSignsOut(t *testing.T) {
 	}
 }
 
-func TestFormsFromElsewhereAreRefused(t *testing.T) {
+func TestCrossSiteLoginPostIsRejected(t *testing.T) {
 	t.Parallel()
 	setup := start(t, nil)
 	page, err := setup.browser.Get(t.Context(), setup.authorizeURL())
@@ -384,7 +384,7 @@ func TestFormsFromElsewhereAreRefused(t *testing.T) {
 	}
 }
 
-func TestThePageSaysWhatItIsAndTellsNoPassword(t *testing.T) {
+func TestLoginPageListsUsersWithoutPasswords(t *testing.T) {
 	t.Parallel()
 	setup := start(t, nil)
 	page, err := setup.browser.Get(t.Context(),
@@ -423,7 +423,7 @@ func TestThePageSaysWhatItIsAndTellsNoPassword(t *testing.T) {
 	}
 }
 
-func TestDirectoryKeepsKeyAndPasswords(t *testing.T) {
+func TestSigningKeyAndPasswordsSurviveRestart(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	config := idp.Config{Issuer: "https://127.0.0.1:1", ClientID: "c", ClientSecret: "s", Dir: dir}
@@ -466,7 +466,7 @@ func TestDirectoryKeepsKeyAndPasswords(t *testing.T) {
 	}
 }
 
-func TestConfigurationIsChecked(t *testing.T) {
+func TestNewRejectsInvalidConfig(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(*idp.Config){
 		"plain issuer":          func(c *idp.Config) { c.Issuer = "http://127.0.0.1:1" },

@@ -120,7 +120,7 @@ func (setup *testSetup) authorizeURL(options ...oauth2.AuthCodeOption) string {
 }
 
 // callbackQuery checks that the browser ended at the callback, and returns the callback's query.
-func (setup *testSetup) arrived(page *http.Response, err error) url.Values {
+func (setup *testSetup) callbackQuery(page *http.Response, err error) url.Values {
 	setup.t.Helper()
 	if err != nil {
 		setup.t.Fatal(err)

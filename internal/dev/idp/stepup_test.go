@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 )
 
-func TestStepUp(t *testing.T) {
+func TestStepUpPolicyControlsACRAndAMR(t *testing.T) {
 	t.Parallel()
 	for policy, want := range map[idp.StepUp]string{
 		idp.Deliver: "phr pwd mfa", idp.Ignore: " pwd", idp.Refuse: "unmet_authentication_requirements",
@@ -18,7 +18,7 @@ func TestStepUp(t *testing.T) {
 		setup := start(t, nil)
 		setup.provider.SetStepUp(policy)
 		signIn := func(options ...oauth2.AuthCodeOption) string {
-			query := setup.arrived(
+			query := setup.callbackQuery(
 				setup.browser.SignIn(t.Context(), setup.authorizeURL(options...), ana, setup.password(ana)))
 			if query.Has("error") {
 				return query.Get("error")

@@ -22,7 +22,7 @@ import (
 
 // freeBasePort returns a free base port. The search starts at an offset that depends on the process ID, to
 // avoid concurrent test binaries.
-func base(t *testing.T) int {
+func freeBasePort(t *testing.T) int {
 	t.Helper()
 	base, err := mesh.FreeBasePort(26000 + os.Getpid()%30*100)
 	if err != nil {
@@ -33,7 +33,7 @@ func base(t *testing.T) int {
 
 // runWithFailingNodes runs a mesh whose nodes exit immediately, so that only the set-up before their start
 // takes effect.
-func stillborn(t *testing.T, dir string, port int) error {
+func runWithFailingNodes(t *testing.T, dir string, port int) error {
 	t.Helper()
 	program, err := exec.LookPath("false")
 	if err != nil {
@@ -47,10 +47,10 @@ func stillborn(t *testing.T, dir string, port int) error {
 	return m.Run(t.Context())
 }
 
-func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
+func TestRunWritesNodeConfigsAndFailsIfNodeExits(t *testing.T) {
 	// This test is not parallel: its search for free ports must see the ports of other tests as taken.
-	dir, port := t.TempDir(), base(t)
-	err := stillborn(t, dir, port)
+	dir, port := t.TempDir(), freeBasePort(t)
+	err := runWithFailingNodes(t, dir, port)
 	if err == nil || !strings.Contains(err.Error(), "has stopped (exit status 1)") {
 		t.Fatalf("Run: got error %v, want \"has stopped (exit status 1)\"", err)
 	}
@@ -98,7 +98,7 @@ func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
 
 func local(port int) string { return fmt.Sprintf("127.0.0.1:%d", port) }
 
-func TestADirectoryKeepsItsPorts(t *testing.T) {
+func TestRunRejectsChangedBasePortOrDamagedState(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	if err := os.WriteFile(filepath.Join(dir, "dev-mesh.json"), []byte(`{"base_port": 27443}`),
@@ -106,7 +106,7 @@ func TestADirectoryKeepsItsPorts(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if err := stillborn(t, dir, 28443); !fault.Is(err, fault.Conflict) ||
+	if err := runWithFailingNodes(t, dir, 28443); !fault.Is(err, fault.Conflict) ||
 		!strings.Contains(err.Error(), "27443") {
 		t.Errorf("Run with another base port: got error %v, want Conflict that names 27443", err)
 	}
@@ -114,15 +114,15 @@ func TestADirectoryKeepsItsPorts(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, "dev-mesh.json"), []byte(`{"base_port": `), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := stillborn(t, dir, 0); !fault.Is(err, fault.Invalid) ||
+	if err := runWithFailingNodes(t, dir, 0); !fault.Is(err, fault.Invalid) ||
 		!strings.Contains(err.Error(), "dev-mesh.json") {
 		t.Errorf("Run with a damaged state file: got error %v, want Invalid that names dev-mesh.json", err)
 	}
 }
 
-func TestATakenPortIsNamed(t *testing.T) {
+func TestRunReportsPortInUseWithAdvice(t *testing.T) {
 	// This test is not parallel: its search for free ports must see the ports of other tests as taken.
-	port := base(t)
+	port := freeBasePort(t)
 	l, err := net.Listen("tcp", local(port+1001))
 	if err != nil {
 		t.Skipf("another process took the port in the meantime: %v", err)
@@ -130,28 +130,28 @@ func TestATakenPortIsNamed(t *testing.T) {
 	defer l.Close()
 
 	dir := t.TempDir()
-	err = stillborn(t, dir, port)
+	err = runWithFailingNodes(t, dir, port)
 	if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), fmt.Sprint(port+1001)) ||
 		!strings.Contains(err.Error(), "choose other ports with --base-port") {
 		t.Errorf("Run with a port in use: got error %v, want Unavailable that names the port and suggests --base-port", err)
 	}
 
 	// Following the advice must work in the same directory: Run gets as far as starting a node.
-	other := base(t)
-	if err := stillborn(t, dir, other); err == nil || !strings.Contains(err.Error(), "has stopped") {
+	other := freeBasePort(t)
+	if err := runWithFailingNodes(t, dir, other); err == nil || !strings.Contains(err.Error(), "has stopped") {
 		t.Fatalf("Run with other ports: got error %v, want \"has stopped\"", err)
 	}
 
 	// Now the directory has a mesh, and --base-port alone would be refused.
 	defer must.Get(net.Listen("tcp", local(other))).Close()
-	if err := stillborn(t, dir, 0); !fault.Is(err, fault.Unavailable) ||
+	if err := runWithFailingNodes(t, dir, 0); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "another --data-dir") {
 		t.Errorf("Run of an existing mesh with a port in use: got error %v, want Unavailable that suggests another --data-dir",
 			err)
 	}
 }
 
-func TestBasePorts(t *testing.T) {
+func TestUnusableBasePortsAreRejected(t *testing.T) {
 	t.Parallel()
 	for _, port := range []int{-1, 80, 1023, 62507, 65535, 3000, 4997} {
 		_, err := mesh.New(mesh.Config{BasePort: port, Binary: "x", CADir: "x", Out: &bytes.Buffer{},
@@ -171,7 +171,7 @@ func TestBasePorts(t *testing.T) {
 }
 
 // Scripts rely on the field names in dev.json, so they must not change.
-func TestDescription(t *testing.T) {
+func TestDescriptionKeepsJSONFieldNames(t *testing.T) {
 	t.Parallel()
 	example := `{"regions": [{"name": "eu-west", "proxy": "127.0.0.1:18443", "api": "127.0.0.1:17443", "ops": "127.0.0.1:19464", "pid": 4242, "data_dir": "/d"}],
 	 "hosts": {"echo": "echo.localhost", "billing": "billing.localhost", "sign_in": "auth.localhost"},

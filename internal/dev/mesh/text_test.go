@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestLinesOfSeveralProcessesDoNotMix(t *testing.T) {
+func TestOutputLinesOfProcessesDoNotInterleave(t *testing.T) {
 	t.Parallel()
 	var out bytes.Buffer
 	a, b := &lines{out: &out, prefix: "a │ "}, &lines{out: &out, prefix: "b │ "}
@@ -33,7 +33,7 @@ func TestLinesOfSeveralProcessesDoNotMix(t *testing.T) {
 	}
 }
 
-func TestQuoteIsWhatAShellTakesApart(t *testing.T) {
+func TestQuoteRoundTripsThroughShell(t *testing.T) {
 	t.Parallel()
 	shell, err := exec.LookPath("sh")
 	if err != nil {
@@ -49,7 +49,7 @@ func TestQuoteIsWhatAShellTakesApart(t *testing.T) {
 }
 
 // The template is rendered with values that YAML could misinterpret.
-func TestMeshYAML(t *testing.T) {
+func TestMeshTemplateRendersValidConfiguration(t *testing.T) {
 	t.Parallel()
 	text, err := render("mesh.yaml", meshTemplate, map[string]any{
 		"Issuer": "https://auth.localhost:18443", "SignInHost": SignInHost, "EchoHost": EchoHost,

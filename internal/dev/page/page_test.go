@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/page"
 )
 
-func TestThePolicyAllowsThePagesOwnStyle(t *testing.T) {
+func TestCSPAllowsInlineStyleByHash(t *testing.T) {
 	t.Parallel()
 	w := httptest.NewRecorder()
 	page.Parse(`{{define "title"}}T{{end}}{{define "body"}}<p>{{.}}</p>{{end}}`).Write(w, http.StatusTeapot,

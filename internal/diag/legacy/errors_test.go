@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestErrorsOfRelease05(t *testing.T) {
+func TestErrorClassifiesRelease05Messages(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		status     codes.Code

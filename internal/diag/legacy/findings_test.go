@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestFindingsOfOlderLeaders(t *testing.T) {
+func TestResponseDerivesFindingsFromOlderLeaderWarnings(t *testing.T) {
 	t.Parallel()
 	const (
 		moved    = ": its requests go to Route/app instead of Route/admin"
@@ -66,7 +66,7 @@ func TestFindingsOfCurrentLeadersAreUnchanged(t *testing.T) {
 	}
 }
 
-func TestAccessTermsOfOlderNodes(t *testing.T) {
+func TestResponseDerivesAccessTermFieldsFromOlderNodes(t *testing.T) {
 	t.Parallel()
 	anyone := &iapmeshv1.AccessTerm{Who: "anyone"}
 	members := &iapmeshv1.AccessTerm{Who: "in group okta/a b or okta/c or 2 others and with a listed email address",

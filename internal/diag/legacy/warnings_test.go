@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestWarningsOfRelease05(t *testing.T) {
+func TestWarningClassifiesRelease05Texts(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ kind, subject, text, want string }{
 		{"route", "a", "on px, routes a, b, c and 2 more cannot be served: secret key for header X-Key: must be one line",

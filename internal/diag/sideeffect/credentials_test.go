@@ -11,7 +11,7 @@ type route struct{}
 
 func (route) String() string { return "Route/logs" }
 
-func TestLiteralCredentials(t *testing.T) {
+func TestLiteralCredentialsDetectsSecretsInHeaders(t *testing.T) {
 	t.Parallel()
 	for header, want := range map[string]bool{
 		"Authorization: Bearer s3cr3t":           true,

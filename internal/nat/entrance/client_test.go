@@ -21,7 +21,7 @@ func env(values map[string]string) func(string) string {
 	return func(name string) string { return values[name] }
 }
 
-func TestWhereASiteConnects(t *testing.T) {
+func TestClientDialsDirectlyOrThroughHTTPSProxy(t *testing.T) {
 	t.Parallel()
 	const direct = "192.0.2.1:443 [2001:db8::1]:443"
 	for _, c := range []struct {
@@ -59,7 +59,7 @@ func TestWhereASiteConnects(t *testing.T) {
 	}
 }
 
-func TestErrorsSayWhatToDo(t *testing.T) {
+func TestDialErrorsSuggestRemedy(t *testing.T) {
 	t.Parallel()
 	serve := func(config *tls.Config, h http.HandlerFunc) string {
 		s := httptest.NewUnstartedServer(h)

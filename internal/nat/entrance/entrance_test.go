@@ -54,12 +54,12 @@ func (l pipeListener) Accept() (net.Conn, error) {
 	}
 }
 
-type pipeFrom struct {
+type connWithRemoteAddr struct {
 	net.Conn
 	from netip.AddrPort
 }
 
-func (c pipeFrom) RemoteAddr() net.Addr { return net.TCPAddrFromAddrPort(c.from) }
+func (c connWithRemoteAddr) RemoteAddr() net.Addr { return net.TCPAddrFromAddrPort(c.from) }
 
 func newFixture(t *testing.T) *fixture {
 	w := &fixture{t: t, nodes: map[string]*keyring.Node{}}
@@ -143,7 +143,7 @@ func (w *fixture) client(from string, at func() *fixture) *entrance.Client {
 			w := at()
 			here, there := net.Pipe()
 			go func() {
-				c := tls.Server(pipeFrom{there, netip.MustParseAddrPort(from)}, w.proxy.TLSConfig())
+				c := tls.Server(connWithRemoteAddr{there, netip.MustParseAddrPort(from)}, w.proxy.TLSConfig())
 				if c.Handshake() == nil {
 					w.proxy.Pass(w.t.Context(), c)
 				}
@@ -178,13 +178,13 @@ func echoes(c net.Conn, size int) bool {
 	return err == nil && bytes.Equal(sent, got)
 }
 
-const somewhere = "203.0.113.7:50000"
+const siteAddress = "203.0.113.7:50000"
 
-func TestBytesAndTheAddressArePassedOn(t *testing.T) {
+func TestEntranceForwardsBytesAndCallerAddress(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
-		for _, from := range []string{somewhere, "[2001:db8:1111:2222:3333:4444:5555:6666]:65535"} {
+		for _, from := range []string{siteAddress, "[2001:db8:1111:2222:3333:4444:5555:6666]:65535"} {
 			c := w.open(from, w.site)
 			if !echoes(c, 1) || !echoes(c, 1<<20) || w.caller.Load() != from {
 				t.Errorf("connection from %s: the node saw the address %v; want the same address and all bytes echoed",
@@ -194,7 +194,7 @@ func TestBytesAndTheAddressArePassedOn(t *testing.T) {
 	})
 }
 
-func TestWhereTheEntranceLeads(t *testing.T) {
+func TestEntranceDialsOnlyPermittedNodes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
@@ -207,7 +207,7 @@ func TestWhereTheEntranceLeads(t *testing.T) {
 		} {
 			for id, want := range map[*peer.Identity]string{w.site: c.forSite, forged: c.forOthers, nil: c.forOthers} {
 				w.asked.Store("")
-				_, err := w.dial(somewhere, id, c.node)
+				_, err := w.dial(siteAddress, id, c.node)
 				if w.asked.Load() != want || (err == nil) != (want != "") {
 					t.Errorf("destination %q (trusted site: %t): the proxy dialed %q, want %q (error: %v)",
 						c.node, id == w.site, w.asked.Load(), want, err)
@@ -217,16 +217,16 @@ func TestWhereTheEntranceLeads(t *testing.T) {
 	})
 }
 
-func TestEitherNodeEndsConnectionsWhileTheEntranceIsOff(t *testing.T) {
+func TestDisablingEntranceOnEitherNodeClosesConnections(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
 		for on, want := range map[*atomic.Bool]string{&w.atProxy: "it is disabled", &w.atNode: "cannot connect"} {
-			c := w.open(somewhere, w.site)
+			c := w.open(siteAddress, w.site)
 			on.Store(false)
 			w.publish()
 			time.Sleep(time.Minute)
-			if _, err := w.dial(somewhere, w.site, "control"); echoes(c, 1) || err == nil ||
+			if _, err := w.dial(siteAddress, w.site, "control"); echoes(c, 1) || err == nil ||
 				!strings.Contains(err.Error(), want) {
 				t.Errorf("after the entrance was disabled: want the old connection closed and the error %q for a new one, got error %v",
 					want, err)
@@ -236,14 +236,14 @@ func TestEitherNodeEndsConnectionsWhileTheEntranceIsOff(t *testing.T) {
 	})
 }
 
-func TestAnonymousCallersAreBoundedInNumber(t *testing.T) {
+func TestAnonymousConnectionsAreLimitedInNumber(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
-		site, other, first := w.open(somewhere, w.site), w.open("198.51.100.1:1", nil), w.open(somewhere, nil)
+		site, other, first := w.open(siteAddress, w.site), w.open("198.51.100.1:1", nil), w.open(siteAddress, nil)
 
 		for range 64 {
-			w.open(somewhere, nil)
+			w.open(siteAddress, nil)
 		}
 		synctest.Wait()
 		if echoes(first, 1) || !echoes(other, 1) {
@@ -260,18 +260,18 @@ func TestAnonymousCallersAreBoundedInNumber(t *testing.T) {
 	})
 }
 
-func TestOnlyTrustedSitesHaveNoBoundsInTimeAndBytes(t *testing.T) {
+func TestOnlyTrustedSitesAreExemptFromTimeAndByteLimits(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
 		site := w.nodes["site"]
 		delete(w.nodes, "site") // the site has just joined, so the view does not have it yet
 		w.publish()
-		c, stranger := w.open(somewhere, w.site), w.open(somewhere, nil)
+		c, stranger := w.open(siteAddress, w.site), w.open(siteAddress, nil)
 		w.nodes["site"] = site
 		w.publish()
 
-		if echoes(w.open(somewhere, nil), 9<<20) || !echoes(c, 9<<20) {
+		if echoes(w.open(siteAddress, nil), 9<<20) || !echoes(c, 9<<20) {
 			t.Error("wrong byte limit: want 9 MiB refused for an anonymous caller, and allowed for the site")
 		}
 
@@ -289,16 +289,16 @@ func TestOnlyTrustedSitesHaveNoBoundsInTimeAndBytes(t *testing.T) {
 	})
 }
 
-func TestASiteOutsideOfItsAddressesIsAnonymous(t *testing.T) {
+func TestSiteOutsideKeySourceCIDRsIsAnonymous(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const elsewhere = "198.51.100.1:1"
 		w := newFixture(t)
-		inside, outside := w.open(somewhere, w.site), w.open(elsewhere, w.site)
+		inside, outside := w.open(siteAddress, w.site), w.open(elsewhere, w.site)
 		w.nodes["site"].BoundKey = "plant"
 		w.publish()
 
-		for from, want := range map[string]bool{somewhere: true, elsewhere: false} {
+		for from, want := range map[string]bool{siteAddress: true, elsewhere: false} {
 			if _, err := w.dial(from, w.site, "proxy"); (err == nil) != want {
 				t.Errorf("dial from %s to a proxy: got error %v, want success = %v", from, err, want)
 			}
@@ -311,12 +311,12 @@ func TestASiteOutsideOfItsAddressesIsAnonymous(t *testing.T) {
 	})
 }
 
-func TestNothingIsKeptOfConnectionsThatHaveEnded(t *testing.T) {
+func TestClosedConnectionsLeaveNoState(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
-		w.open(somewhere, w.site).Close()
-		w.open(somewhere, nil).Close()
+		w.open(siteAddress, w.site).Close()
+		w.open(siteAddress, nil).Close()
 		time.Sleep(time.Minute)
 		w.publish()
 
@@ -328,7 +328,7 @@ func TestNothingIsKeptOfConnectionsThatHaveEnded(t *testing.T) {
 
 // drain reads from c in the background until the connection ends, as its protocol would, and then closes
 // the returned channel.
-func reading(c net.Conn) <-chan struct{} {
+func drain(c net.Conn) <-chan struct{} {
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -349,13 +349,13 @@ func isClosed(c <-chan struct{}) bool {
 	}
 }
 
-func TestASiteMovesBeforeItEndsConnections(t *testing.T) {
+func TestSiteReconnectsBeforeClosingConnectionsToLeavingProxy(t *testing.T) {
 	t.Parallel()
 	for _, hasOther := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
 			w, other := newFixture(t), newFixture(t)
 			at := w
-			client := w.client(somewhere, func() *fixture { return at })
+			client := w.client(siteAddress, func() *fixture { return at })
 
 			open := func(proto string) net.Conn {
 				c, err := client.Dial(t.Context(), peer.Destination{Node: "control", Proto: proto, Identity: at.site})
@@ -373,12 +373,12 @@ func TestASiteMovesBeforeItEndsConnections(t *testing.T) {
 				defer close(left)
 				w.proxy.Leave(t.Context())
 			}()
-			usedEnded, callsEnded, firstEnded, secondEnded := reading(used), reading(calls), reading(first), reading(second)
+			usedEnded, callsEnded, firstEnded, secondEnded := drain(used), drain(calls), drain(first), drain(second)
 
 			if !isClosed(callsEnded) || !isClosed(firstEnded) || isClosed(secondEnded) || isClosed(moving) {
 				t.Error("wrong connections closed when the proxy began to leave, want only the mesh connection and one spare closed")
 			}
-			if _, err := w.dial(somewhere, w.site, "control"); err == nil {
+			if _, err := w.dial(siteAddress, w.site, "control"); err == nil {
 				t.Error("the leaving proxy accepted a new connection, want it refused")
 			}
 
@@ -406,18 +406,18 @@ func TestASiteMovesBeforeItEndsConnections(t *testing.T) {
 }
 
 // In a rolling restart, the proxy to which a site has just moved may stop next.
-func TestEachMoveOfASiteHasItsWholeTime(t *testing.T) {
+func TestEachSiteMoveGetsFullTimeout(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		first, second := newFixture(t), newFixture(t)
 		at := first
-		client := first.client(somewhere, func() *fixture { return at })
+		client := first.client(siteAddress, func() *fixture { return at })
 		use := func() (moving <-chan struct{}) {
 			c, err := client.Dial(t.Context(), peer.Destination{Node: "control", Proto: peer.ProtoReverse, Identity: at.site})
 			if err != nil || !echoes(c, 1) {
 				t.Fatalf("cannot open a working connection: %v", err)
 			}
-			reading(c)
+			drain(c)
 			return entrance.Linger(c)
 		}
 

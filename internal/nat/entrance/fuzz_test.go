@@ -7,7 +7,7 @@ import (
 	"testing/iotest"
 )
 
-func FuzzText(f *testing.F) {
+func FuzzTextRoundTrip(f *testing.F) {
 	f.Add([]byte("\x03abcrest"))
 	f.Add([]byte("\x00"))
 	f.Add([]byte("\xffabc"))
@@ -42,7 +42,7 @@ func FuzzFrames(f *testing.F) {
 	})
 }
 
-func FuzzAnswerOfTheHTTPProxy(f *testing.F) {
+func FuzzHTTPProxyResponse(f *testing.F) {
 	f.Add([]byte("HTTP/1.1 200 Connection established\r\n\r\n"))
 	f.Add([]byte("HTTP/1.0 407 secret\r\nProxy-Authenticate: Basic\r\n\r\n"))
 	f.Add([]byte("secret"))

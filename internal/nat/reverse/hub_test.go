@@ -20,7 +20,7 @@ func (noTrust) Snapshot() *keyring.Snapshot { return nil }
 
 // newHub returns the hub of the proxy r0-0. All of its outgoing dials fail.
 func newHub(t *testing.T, m *plannedMesh) *reverse.Hub {
-	port, err := peer.NewPort(peer.Config{Listener: newDoor(), Identity: &peer.Identity{}, Trust: noTrust{}})
+	port, err := peer.NewPort(peer.Config{Listener: newMemListener(), Identity: &peer.Identity{}, Trust: noTrust{}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -32,7 +32,7 @@ func newHub(t *testing.T, m *plannedMesh) *reverse.Hub {
 	return h
 }
 
-func TestWhomARelayRefuses(t *testing.T) {
+func TestRelayRefusesIneligibleOrDisconnectedSites(t *testing.T) {
 	t.Parallel()
 	site := func(f func(*keyring.Node)) func(*plannedMesh) {
 		return func(m *plannedMesh) { m.change("site-0", f) }
@@ -46,7 +46,7 @@ func TestWhomARelayRefuses(t *testing.T) {
 		"before the first view":       {func(m *plannedMesh) { m.view = nil }, "d"},
 		"a revoked site":              {site(func(n *keyring.Node) { n.State = keyring.NodeRevoked }), "d"},
 		"a quarantined site":          {site(func(n *keyring.Node) { n.State = keyring.NodeQuarantined }), "d"},
-		"a site of 0.3":               {site(isOld), "d"},
+		"a site of 0.3":               {site(makeOldRelease), "d"},
 		"a node that is no site":      {site(func(n *keyring.Node) { n.Addresses.DialOut = false }), "d"},
 	} {
 		m := newPlannedMesh(1, 2, 1)
@@ -61,7 +61,7 @@ func TestWhomARelayRefuses(t *testing.T) {
 	}
 }
 
-func TestAHubForgetsSitesThatHaveLeft(t *testing.T) {
+func TestHubForgetsSitesThatHaveLeft(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		m := newPlannedMesh(1, 2, 2)

@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 )
 
-func TestDeadNodesAreDialedSeldom(t *testing.T) {
+func TestDeadNodesAreDialedWithBackoff(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		silent bool
@@ -29,7 +29,7 @@ func TestDeadNodesAreDialedSeldom(t *testing.T) {
 					ids = append(ids, fmt.Sprint(i))
 				}
 
-				var dials, ofFirst atomic.Int64
+				var dials, firstNodeDials atomic.Int64
 				var firstIsBack atomic.Bool
 				k := &reverse.Connector{Logger: slog.New(slog.DiscardHandler),
 					Nodes:  func() ([]string, <-chan struct{}) { return ids, nil },
@@ -37,7 +37,7 @@ func TestDeadNodesAreDialedSeldom(t *testing.T) {
 					Dial: func(_ context.Context, id string) (net.Conn, error) {
 						dials.Add(1)
 						if id == "0" {
-							ofFirst.Add(1)
+							firstNodeDials.Add(1)
 						}
 						return nil, errors.New("connection refused")
 					}}
@@ -53,10 +53,10 @@ func TestDeadNodesAreDialedSeldom(t *testing.T) {
 					t.Errorf("dial attempts per second = %d, want between 1 and %v", got, tc.most)
 				}
 
-				ofFirst.Store(0)
+				firstNodeDials.Store(0)
 				firstIsBack.Store(true)
 				time.Sleep(3*time.Second + time.Millisecond)
-				if tc.silent && ofFirst.Load() == 0 {
+				if tc.silent && firstNodeDials.Load() == 0 {
 					t.Error("a node that is no longer silent was not dialed within 3s, want a new attempt")
 				}
 			})
@@ -64,15 +64,15 @@ func TestDeadNodesAreDialedSeldom(t *testing.T) {
 	}
 }
 
-func TestANodeThatDoesNotAnswerGetsOneAttemptAtATime(t *testing.T) {
+func TestUnresponsiveNodeGetsOneDialAtATime(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		var now, most atomic.Int32
+		var inFlight, most atomic.Int32
 		k := &reverse.Connector{Logger: slog.New(slog.DiscardHandler),
 			Nodes: func() ([]string, <-chan struct{}) { return []string{"eu"}, nil },
 			Dial: func(ctx context.Context, _ string) (net.Conn, error) {
-				most.Store(max(most.Load(), now.Add(1)))
-				defer now.Add(-1)
+				most.Store(max(most.Load(), inFlight.Add(1)))
+				defer inFlight.Add(-1)
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}}

@@ -85,9 +85,9 @@ func (w *plannedMesh) wanted(site int, unreachable ...string) []string {
 	return w.plan(site).Wanted(func(id string) bool { return slices.Contains(unreachable, id) })
 }
 
-func isOld(n *keyring.Node) { n.Features = nil }
+func makeOldRelease(n *keyring.Node) { n.Features = nil }
 
-func TestTwoThousandSitesBesideThreeThousandProxies(t *testing.T) {
+func TestConnectionCountIsBoundedInLargeMesh(t *testing.T) {
 	t.Parallel()
 	const (
 		sites, proxies = 2000, 3000
@@ -117,7 +117,7 @@ func TestTwoThousandSitesBesideThreeThousandProxies(t *testing.T) {
 	}
 }
 
-func TestAJoinOrADepartureMovesFewSites(t *testing.T) {
+func TestProxyJoinOrDepartureMovesOnlyAffectedSites(t *testing.T) {
 	t.Parallel()
 	const sample = 200
 	w := newPlannedMesh(120, 25, 2000)
@@ -141,9 +141,9 @@ func TestAJoinOrADepartureMovesFewSites(t *testing.T) {
 	}
 }
 
-func TestASiteRanksOnlyTheRegionThatHasChanged(t *testing.T) {
+func TestSiteReranksOnlyChangedRegion(t *testing.T) {
 	t.Parallel()
-	changes := []func(*keyring.Node){isOld, func(*keyring.Node) {},
+	changes := []func(*keyring.Node){makeOldRelease, func(*keyring.Node) {},
 		func(n *keyring.Node) { n.Silent = !n.Silent },
 		func(n *keyring.Node) { n.RouteSelector = "other" },
 		func(n *keyring.Node) { n.State = keyring.NodeLeft }}
@@ -172,7 +172,7 @@ func TestASiteRanksOnlyTheRegionThatHasChanged(t *testing.T) {
 	}
 }
 
-func TestASiteWithFewCallersConnectsToEachAndToControlNodes(t *testing.T) {
+func TestSiteWithFewCallersConnectsToAllDirectly(t *testing.T) {
 	t.Parallel()
 	w := newPlannedMesh(2, 4, 1)
 	w.change("r1-0", func(n *keyring.Node) { n.Silent = true })
@@ -186,7 +186,7 @@ func TestASiteWithFewCallersConnectsToEachAndToControlNodes(t *testing.T) {
 	}
 }
 
-func TestEachRegionOfASmallMeshHasTwoRelays(t *testing.T) {
+func TestSmallMeshHasTwoRelaysPerRegion(t *testing.T) {
 	t.Parallel()
 	w := newPlannedMesh(5, 20, 50)
 	for site := range 50 {
@@ -200,7 +200,7 @@ func TestEachRegionOfASmallMeshHasTwoRelays(t *testing.T) {
 	}
 }
 
-func TestASiteReplacesRelaysThatAreOfNoUse(t *testing.T) {
+func TestSiteReplacesUnusableRelays(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(*keyring.Node){
 		"silent":       func(n *keyring.Node) { n.Silent = true },
@@ -234,12 +234,12 @@ func TestASiteReplacesRelaysThatAreOfNoUse(t *testing.T) {
 	}
 }
 
-func TestNodesOfAnOlderReleaseHaveDirectConnections(t *testing.T) {
+func TestOlderNodesGetDirectConnections(t *testing.T) {
 	t.Parallel()
 	w := newPlannedMesh(3, 20, 2)
 	first := w.plan(0).Relays[0].ID
-	w.change(first, isOld)
-	w.change("control-2", isOld)
+	w.change(first, makeOldRelease)
+	w.change("control-2", makeOldRelease)
 
 	if got := w.wanted(0); len(got) != 6+2 || !slices.Contains(got, first) || !slices.Contains(got, "control-2") ||
 		w.plan(0).Has(first) {
@@ -247,14 +247,14 @@ func TestNodesOfAnOlderReleaseHaveDirectConnections(t *testing.T) {
 			first, w.plan(0))
 	}
 
-	w.change("site-1", isOld)
+	w.change("site-1", makeOldRelease)
 	if got := w.wanted(1); len(got) != 60+3 || len(w.plan(1).Relays) > 0 {
 		t.Errorf("plan of a site on an old release = %+v, want direct connections to all 63 nodes and no relays", w.plan(1))
 	}
 }
 
 // Sites and callers of different releases must compute the same relays, so the choice must never change.
-func TestTheChoiceOfRelaysNeverChanges(t *testing.T) {
+func TestRelayChoiceIsStableAcrossReleases(t *testing.T) {
 	t.Parallel()
 	if got := fmt.Sprint(newPlannedMesh(3, 20, 1).plan(0).Relays[:4]); got != "[{r2-19 r2} {r0-10 r0} {r1-13 r1} {r2-18 r2}]" {
 		t.Errorf("first four relays = %s, want r2-19, r0-10, r1-13 and r2-18", got)

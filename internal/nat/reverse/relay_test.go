@@ -39,23 +39,23 @@ type relayMesh struct {
 type hub struct {
 	reverse.Pool
 	relayer                   *reverse.Relayer
-	spares, forProxy, forMesh *door
+	spares, forProxy, forMesh *memListener
 	unreachable, vanished     atomic.Bool // unreachable: the site's dials fail; vanished: callers' dials hang
 	crash                     func()
 }
 
 // memListener is an in-memory net.Listener.
-type door struct {
+type memListener struct {
 	arrived chan net.Conn
 	closed  chan struct{}
 }
 
-func newDoor() *door { return &door{make(chan net.Conn), make(chan struct{})} }
+func newMemListener() *memListener { return &memListener{make(chan net.Conn), make(chan struct{})} }
 
-func (d *door) Close() error   { close(d.closed); return nil }
-func (d *door) Addr() net.Addr { return nil }
+func (d *memListener) Close() error   { close(d.closed); return nil }
+func (d *memListener) Addr() net.Addr { return nil }
 
-func (d *door) Accept() (net.Conn, error) {
+func (d *memListener) Accept() (net.Conn, error) {
 	select {
 	case c := <-d.arrived:
 		return c, nil
@@ -68,7 +68,7 @@ type fromCaller struct{ net.Conn }
 
 func (fromCaller) RemoteAddr() net.Addr { return peer.Address("192.0.2.7:4711") }
 
-func (d *door) dial() (net.Conn, error) {
+func (d *memListener) dial() (net.Conn, error) {
 	near, far := net.Pipe()
 	select {
 	case d.arrived <- fromCaller{far}:
@@ -87,7 +87,7 @@ func startRelays(t *testing.T, unreachable int) *relayMesh {
 
 	for i, r := range m.plan(0).Relays {
 		ctx, crash := context.WithCancel(t.Context())
-		h := &hub{spares: newDoor(), forProxy: newDoor(), forMesh: newDoor(), crash: crash}
+		h := &hub{spares: newMemListener(), forProxy: newMemListener(), forMesh: newMemListener(), crash: crash}
 		h.relayer = reverse.NewRelayer(&h.Pool, func(site string) bool { return site == "site-0" }, nil)
 		h.unreachable.Store(i < unreachable)
 		running.Go(func() { h.Run(ctx, h.spares, func(net.Conn) string { return "site-0" }) })
@@ -137,7 +137,7 @@ func (m *relayMesh) note(list *[]string, what string) {
 }
 
 // takeNoted returns and clears the entries that were added to list since the last call.
-func (m *relayMesh) since(list *[]string) (noted []string) {
+func (m *relayMesh) takeNoted(list *[]string) (noted []string) {
 	synctest.Wait()
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -197,7 +197,7 @@ func echoes(c net.Conn) error {
 	return nil
 }
 
-func retires(c net.Conn) *atomic.Bool {
+func watchRetire(c net.Conn) *atomic.Bool {
 	var retired atomic.Bool
 	c.(interface{ OnRetire(func()) }).OnRetire(func() { retired.Store(true) })
 	return &retired
@@ -208,12 +208,12 @@ func inBubble(t *testing.T, unreachable int, test func(*testing.T, *relayMesh)) 
 	synctest.Test(t, func(t *testing.T) { test(t, startRelays(t, unreachable)) })
 }
 
-func TestACallerUsesItsOwnConnectionOrARelayOfItsRegion(t *testing.T) {
+func TestCallerUsesOwnConnectionOrRegionalRelay(t *testing.T) {
 	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
 		for place := range 15 {
 			c := m.caller(place)
 			m.reaches(c.DialProxy, 0)
-			asked, served := m.since(&m.asked), m.since(&m.served)
+			asked, served := m.takeNoted(&m.asked), m.takeNoted(&m.served)
 			if place < 6 && len(asked) > 0 || place >= 6 && (len(asked) != 1 ||
 				regionOf(asked[0]) != regionOf(c.Self) || served[0] != peer.ProtoProxy+" 192.0.2.7:4711") {
 				t.Errorf("%s dialed the relays %v, and the site served %v; want no relay if the caller has its own connection, and otherwise one relay of its region",
@@ -222,24 +222,24 @@ func TestACallerUsesItsOwnConnectionOrARelayOfItsRegion(t *testing.T) {
 		}
 
 		m.reaches(m.caller(14).DialMesh, 0)
-		if served := m.since(&m.served); !strings.HasPrefix(served[0], peer.ProtoMesh) {
+		if served := m.takeNoted(&m.served); !strings.HasPrefix(served[0], peer.ProtoMesh) {
 			t.Errorf("DialMesh was served as %v, want the mesh protocol", served)
 		}
 	})
 }
 
-func TestCallersFindTheOnlyRelayThatTheSiteReaches(t *testing.T) {
+func TestCallerFindsOnlyRelayThatSiteReaches(t *testing.T) {
 	inBubble(t, 14, func(t *testing.T, m *relayMesh) {
 		c := m.caller(0)
 		m.reaches(c.DialProxy, 0)
-		m.since(&m.asked)
+		m.takeNoted(&m.asked)
 
 		conn := m.reaches(c.DialProxy, 0)
-		if asked := m.since(&m.asked); len(asked) != 1 {
+		if asked := m.takeNoted(&m.asked); len(asked) != 1 {
 			t.Errorf("relays dialed for the second connection = %v, want only the known relay", asked)
 		}
 
-		retired := retires(conn)
+		retired := watchRetire(conn)
 		m.proxies[c.Self].unreachable.Store(false)
 		elapse(10 * time.Second)
 		if !retired.Load() || echoes(conn) != nil {
@@ -248,28 +248,28 @@ func TestCallersFindTheOnlyRelayThatTheSiteReaches(t *testing.T) {
 	})
 }
 
-func TestCallersLeaveARelayThatCrashesOrVanishes(t *testing.T) {
+func TestCallerFailsOverFromCrashedOrVanishedRelay(t *testing.T) {
 	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
 		c := m.caller(14)
 		conn := m.reaches(c.DialProxy, 0)
 
-		m.proxies[m.since(&m.asked)[0]].crash()
+		m.proxies[m.takeNoted(&m.asked)[0]].crash()
 		synctest.Wait()
 		if echoes(conn) == nil {
 			t.Error("the connection still works after its relay crashed, want it closed")
 		}
 
 		m.reaches(c.DialProxy, 0)
-		m.since(&m.asked)
+		m.takeNoted(&m.asked)
 		m.reaches(c.DialProxy, 0)
 
-		m.proxies[m.since(&m.asked)[0]].vanished.Store(true)
+		m.proxies[m.takeNoted(&m.asked)[0]].vanished.Store(true)
 		m.reaches(c.DialProxy, 500*time.Millisecond)
 		m.reaches(c.DialProxy, 0)
 	})
 }
 
-func TestARelayWaitsForASiteThatReconnects(t *testing.T) {
+func TestRelayWaitsForReconnectingSite(t *testing.T) {
 	inBubble(t, 14, func(t *testing.T, m *relayMesh) {
 		c := m.caller(10)
 		m.mu.Lock()
@@ -287,11 +287,11 @@ func TestARelayWaitsForASiteThatReconnects(t *testing.T) {
 	})
 }
 
-func TestARelayThatStopsWaitsForItsConnections(t *testing.T) {
+func TestLeavingRelayWaitsForOpenConnections(t *testing.T) {
 	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
 		c := m.caller(14)
 		conn := m.reaches(c.DialProxy, 0)
-		relay, retired := m.proxies[m.since(&m.asked)[0]].relayer, retires(conn)
+		relay, retired := m.proxies[m.takeNoted(&m.asked)[0]].relayer, watchRetire(conn)
 
 		var left atomic.Bool
 		go func() {
@@ -337,10 +337,10 @@ func TestRelayedConnectionsAreLimited(t *testing.T) {
 	}
 }
 
-func TestProbesCostASiteNothingAndRelaysLittle(t *testing.T) {
+func TestProbesSkipSiteAndBackOffAfterFailure(t *testing.T) {
 	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
 		c := m.caller(14)
-		if _, err := m.dial(c.Probe); err != nil || len(m.since(&m.served)) > 0 {
+		if _, err := m.dial(c.Probe); err != nil || len(m.takeNoted(&m.served)) > 0 {
 			t.Errorf("the probe failed or reached the site (error: %v), want it answered by the relay", err)
 		}
 
@@ -354,19 +354,19 @@ func TestProbesCostASiteNothingAndRelaysLittle(t *testing.T) {
 		for _, h := range m.proxies {
 			h.vanished.Store(false)
 		}
-		m.since(&m.asked)
-		if _, err := m.dial(c.Probe); err == nil || len(m.since(&m.asked)) > 0 {
+		m.takeNoted(&m.asked)
+		if _, err := m.dial(c.Probe); err == nil || len(m.takeNoted(&m.asked)) > 0 {
 			t.Error("a probe right after a failure succeeded or dialed a relay, want it to fail without dialing")
 		}
 
 		elapse(2 * time.Second)
-		if _, err := m.dial(c.Probe); err != nil || len(m.since(&m.served)) != 1 {
+		if _, err := m.dial(c.Probe); err != nil || len(m.takeNoted(&m.served)) != 1 {
 			t.Errorf("the first probe after a failure did not reach the site (error: %v), want an end-to-end probe", err)
 		}
 	})
 }
 
-func TestProbesOfManyLostSitesShareTheirSearch(t *testing.T) {
+func TestProbesOfManyLostSitesShareRelaySearch(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const sites, others = 200, 14
@@ -378,7 +378,7 @@ func TestProbesOfManyLostSitesShareTheirSearch(t *testing.T) {
 				return nil, errors.New("connection refused")
 			}}
 
-		asks := func(dial func(context.Context, string) (net.Conn, error), from, to int) int32 {
+		countRelayDials := func(dial func(context.Context, string) (net.Conn, error), from, to int) int32 {
 			var dials sync.WaitGroup
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 			defer cancel()
@@ -393,25 +393,25 @@ func TestProbesOfManyLostSitesShareTheirSearch(t *testing.T) {
 			return asked.Swap(0)
 		}
 
-		if n := asks(c.Probe, 2, sites); n > 2*sites {
+		if n := countRelayDials(c.Probe, 2, sites); n > 2*sites {
 			t.Errorf("probes of %d sites dialed %d relays, want at most 2 per site", sites, n)
 		}
-		if n := asks(c.DialProxy, 1, 2); n != others {
+		if n := countRelayDials(c.DialProxy, 1, 2); n != others {
 			t.Errorf("a request dialed %d relays, want all %d", n, others)
 		}
 
 		elapse(2 * time.Second)
-		if n := asks(c.Probe, 0, 1); n != others {
+		if n := countRelayDials(c.Probe, 0, 1); n != others {
 			t.Errorf("a probe 2s later dialed %d relays, want all %d", n, others)
 		}
 	})
 }
 
-func TestOnlyRequestsTryASilentSite(t *testing.T) {
+func TestRequestsDialSilentSiteButProbesDoNot(t *testing.T) {
 	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
 		m.change("site-0", func(n *keyring.Node) { n.Silent = true })
 		c := m.caller(14)
-		if _, err := m.dial(c.Probe); err == nil || len(m.since(&m.asked)) > 0 {
+		if _, err := m.dial(c.Probe); err == nil || len(m.takeNoted(&m.asked)) > 0 {
 			t.Error("a probe of a silent site succeeded or dialed relays, want it to fail without dialing")
 		}
 		m.reaches(c.DialProxy, 0)
@@ -419,7 +419,7 @@ func TestOnlyRequestsTryASilentSite(t *testing.T) {
 }
 
 // A site closes the connection after it has sent its response, although the caller may still be sending.
-func TestTheEndOfAnAnswerIsNotLost(t *testing.T) {
+func TestResponseIsCompleteWhenSiteClosesEarly(t *testing.T) {
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -451,12 +451,12 @@ func TestTheEndOfAnAnswerIsNotLost(t *testing.T) {
 	}
 }
 
-type reading struct {
+type connWithReader struct {
 	net.Conn
 	from io.Reader
 }
 
-func (r reading) Read(p []byte) (int, error) { return r.from.Read(p) }
+func (r connWithReader) Read(p []byte) (int, error) { return r.from.Read(p) }
 
 func FuzzRelayedBytes(f *testing.F) {
 	f.Add([]byte("c\x04site"))
@@ -466,8 +466,8 @@ func FuzzRelayedBytes(f *testing.F) {
 			t.Errorf("ReadRequest returned the site %q, want the length-prefixed name from the input", site)
 		}
 
-		whole, _ := io.ReadAll(reverse.Framed(reading{from: bytes.NewReader(data)}, func() {}))
-		slow := reverse.Framed(reading{from: iotest.TimeoutReader(iotest.OneByteReader(bytes.NewReader(data)))}, func() {})
+		whole, _ := io.ReadAll(reverse.Framed(connWithReader{from: bytes.NewReader(data)}, func() {}))
+		slow := reverse.Framed(connWithReader{from: iotest.TimeoutReader(iotest.OneByteReader(bytes.NewReader(data)))}, func() {})
 		before, _ := io.ReadAll(slow)
 		after, _ := io.ReadAll(slow)
 		if !bytes.Equal(whole, slices.Concat(before, after)) {

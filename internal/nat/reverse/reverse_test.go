@@ -132,7 +132,7 @@ func (s *site) call(dial func(context.Context, string) (net.Conn, error)) (strin
 	return string(proto), err
 }
 
-func (s *site) serves() {
+func (s *site) wantServed() {
 	s.t.Helper()
 	if proto, err := s.call(s.pool.DialProxy); err != nil || proto != peer.ProtoProxy {
 		s.t.Errorf("a request reached the server %q (error: %v), want the proxy protocol", proto, err)
@@ -147,7 +147,7 @@ func (s *site) failsWithin(d time.Duration) {
 	}
 }
 
-func (s *site) has(after time.Duration, connections int32) {
+func (s *site) wantOpenAfter(after time.Duration, connections int32) {
 	s.t.Helper()
 	time.Sleep(after)
 	synctest.Wait()
@@ -156,7 +156,7 @@ func (s *site) has(after time.Duration, connections int32) {
 	}
 }
 
-func TestACallerWaitsForTheFirstConnectionAndGetsItsProtocol(t *testing.T) {
+func TestCallerWaitsForFirstConnectionAndSelectsProtocol(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
@@ -165,64 +165,64 @@ func TestACallerWaitsForTheFirstConnectionAndGetsItsProtocol(t *testing.T) {
 			t.Errorf("States before the first connection = %v, want one state with an error", states)
 		}
 
-		s.serves()
+		s.wantServed()
 		if proto, err := s.call(s.pool.DialMesh); err != nil || proto != peer.ProtoMesh {
 			t.Errorf("DialMesh reached the server %q (error: %v), want the mesh protocol", proto, err)
 		}
-		s.has(time.Minute, 2)
+		s.wantOpenAfter(time.Minute, 2)
 		if states := s.connector.States(); len(states) != 1 || states[0].Err != nil {
 			t.Errorf("States while connected = %v, want one state without an error", states)
 		}
 
 		s.unwanted.Store(true)
-		s.has(2*time.Second, 0)
+		s.wantOpenAfter(2*time.Second, 0)
 	})
 }
 
-func TestManyCallersAtOnceGetConnections(t *testing.T) {
+func TestManyConcurrentCallersGetConnections(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
-		s.has(time.Second, 2)
+		s.wantOpenAfter(time.Second, 2)
 
 		var callers sync.WaitGroup
 		for range 500 { // with only two connections at a time, this would take 50 s
-			callers.Go(s.serves)
+			callers.Go(s.wantServed)
 		}
 		callers.Wait()
 
 		if time.Sleep(time.Second); s.open.Load() > 32 {
 			t.Errorf("spare connections after the burst = %d, want at most 32", s.open.Load())
 		}
-		s.has(20*time.Second, 2)
+		s.wantOpenAfter(20*time.Second, 2)
 	})
 }
 
-func TestSpareConnectionsThatAreDroppedInSilenceAreReplaced(t *testing.T) {
+func TestSilentlyDroppedSpareConnectionsAreReplaced(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
-		s.has(time.Second, 2)
+		s.wantOpenAfter(time.Second, 2)
 
 		s.epoch.Add(1)
-		s.has(15*time.Second, 2)
+		s.wantOpenAfter(15*time.Second, 2)
 
 		began := time.Now()
-		if s.serves(); time.Since(began) > 0 {
+		if s.wantServed(); time.Since(began) > 0 {
 			t.Errorf("the caller waited %s for a dead connection, want no wait", time.Since(began))
 		}
 	})
 }
 
-func TestCallersDoNotWaitForAProxyThatStops(t *testing.T) {
+func TestCallersFailFastWhenProxyStops(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
-		s.has(time.Second, 2)
+		s.wantOpenAfter(time.Second, 2)
 
 		s.refuses.Store(true)
 		s.failsWithin(0)
-		s.has(time.Second, 2)
+		s.wantOpenAfter(time.Second, 2)
 
 		s.stop()
 		s.failsWithin(1500 * time.Millisecond)
@@ -231,8 +231,8 @@ func TestCallersDoNotWaitForAProxyThatStops(t *testing.T) {
 		s.refuses.Store(false)
 		s.connector = &reverse.Connector{Nodes: s.connector.Nodes, Dial: s.dial, Adopt: s.connector.Adopt, Logger: s.connector.Logger}
 		s.run(s.connector.Run)
-		s.has(time.Second, 2)
-		s.serves()
+		s.wantOpenAfter(time.Second, 2)
+		s.wantServed()
 	})
 }
 
@@ -258,6 +258,6 @@ func TestSpareConnectionsOfOneProxyAreLimited(t *testing.T) {
 			}()
 		}
 
-		s.has(time.Minute, 64)
+		s.wantOpenAfter(time.Minute, 64)
 	})
 }

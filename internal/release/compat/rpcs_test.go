@@ -53,7 +53,7 @@ func releasedMethods(t *testing.T) map[string]protoreflect.MethodDescriptor {
 }
 
 // currentMethod returns the descriptor of SERVICE/METHOD in the current API, or nil if there is none.
-func todays(name string) protoreflect.MethodDescriptor {
+func currentMethod(name string) protoreflect.MethodDescriptor {
 	d, _ := protoregistry.GlobalFiles.FindDescriptorByName(
 		protoreflect.FullName("iapmesh.v1." + strings.Replace(name, "/", ".", 1)))
 	m, _ := d.(protoreflect.MethodDescriptor)
@@ -74,7 +74,7 @@ func sameOnTheWire(old, now protoreflect.MessageDescriptor) bool {
 	return true
 }
 
-func TestEachReleasedRPCIsThereOrHasARow(t *testing.T) {
+func TestEveryReleasedRPCExistsOrHasSuccessor(t *testing.T) {
 	t.Parallel()
 	released := releasedMethods(t)
 	if len(released) != 71 {
@@ -82,8 +82,8 @@ func TestEachReleasedRPCIsThereOrHasARow(t *testing.T) {
 	}
 
 	for _, r := range compat.RPCs() {
-		old, now := released[r.Old], todays(r.New+r.Instead)
-		if old == nil || todays(r.Old) != nil || now == nil {
+		old, now := released[r.Old], currentMethod(r.New+r.Instead)
+		if old == nil || currentMethod(r.Old) != nil || now == nil {
 			t.Errorf("row %+v: want an old method that only 0.1 has, and one successor that exists", r)
 			continue
 		}
@@ -96,13 +96,13 @@ func TestEachReleasedRPCIsThereOrHasARow(t *testing.T) {
 	}
 
 	for name := range released {
-		if todays(name) == nil {
+		if currentMethod(name) == nil {
 			t.Errorf("RPC %s of 0.1 no longer exists and has no row in compat.RPCs: add one", name)
 		}
 	}
 }
 
-func TestInterceptorsSeeTheSuccessor(t *testing.T) {
+func TestInterceptorsSeeSuccessorMethodName(t *testing.T) {
 	t.Parallel()
 	s := compat.Server{Server: grpc.NewServer(grpc.UnaryInterceptor(
 		func(_ context.Context, _ any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {

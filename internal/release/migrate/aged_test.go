@@ -23,7 +23,7 @@ import (
 )
 
 // After 400 days the sample's profile has expired, and after 11 years its CA has, too.
-func TestOldSamplesGiveAUsableMesh(t *testing.T) {
+func TestAgedSamplesRestoreAndRecoverToUsableMesh(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

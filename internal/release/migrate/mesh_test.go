@@ -204,7 +204,7 @@ func (m *mesh) askAs(p *profile.Profile, what string, f profile.Func, names ...s
 	})
 }
 
-func TestSampleDirectoriesStart(t *testing.T) {
+func TestNodesStartFromSampleDataDirectories(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -259,7 +259,7 @@ func TestSampleDirectoriesStart(t *testing.T) {
 		var first map[string]string
 		for _, name := range control {
 			entries, at := s.stored(name)
-			s.checkWhole(entries, at, s.member(name))
+			s.checkMigratedState(entries, at, s.member(name))
 			have := values(entries, state.PathManifest, state.PrefixBlob, state.PrefixPastManifest,
 				state.PrefixSecret+"control/", state.PrefixAuthority, state.PrefixRevocation)
 			if first == nil {
@@ -359,7 +359,7 @@ func TestSampleSnapshotFilesRestore(t *testing.T) {
 		check(t, err)
 
 		entries, at := s.stored("c2")
-		s.checkWhole(entries, at, s.member("c2"))
+		s.checkMigratedState(entries, at, s.member("c2"))
 	})
 }
 
@@ -380,15 +380,15 @@ func TestSampleDirectoriesRecover(t *testing.T) {
 		check(t, err)
 
 		entries, at := s.stored("c2")
-		s.checkWhole(entries, at, s.member("c2"))
+		s.checkMigratedState(entries, at, s.member("c2"))
 	})
 }
 
-func TestANodeThatCannotMigrateWritesNothing(t *testing.T) {
+func TestRefusedMigrationLeavesDataDirectoryUnchanged(t *testing.T) {
 	t.Parallel()
 	s := unpack(t, 1, "c2")
 	entries, _ := s.stored("c2")
-	entries = with(entries, cedar(`permit (principal, action == Action::"tcp", resource);`))
+	entries = withResources(entries, cedar(`permit (principal, action == Action::"tcp", resource);`))
 
 	engine := s.engine("c2")
 	check(t, os.RemoveAll(engine.Dir))

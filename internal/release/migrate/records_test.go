@@ -24,7 +24,7 @@ func replaced(entries []store.Entry, records ...store.Entry) []store.Entry {
 	}), records...)
 }
 
-func TestRecords(t *testing.T) {
+func TestConvertMigratesNodeAndKeyRecords(t *testing.T) {
 	t.Parallel()
 	s := unpack(t, 1, "c2", "p1")
 	entries, at := s.stored("c2")
@@ -70,7 +70,7 @@ func TestRecords(t *testing.T) {
 	})
 }
 
-func TestStatusFile(t *testing.T) {
+func TestStatusFileMigratesStandingToMembership(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	old := filepath.Join(dir, "standing.json")

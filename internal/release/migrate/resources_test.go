@@ -35,8 +35,8 @@ func cedar(text string) *iapmeshv1.Resource {
 }
 
 // withResources returns a copy of the state whose configuration includes these resources, replacing any
-// with the same kind and name.
-func with(entries []store.Entry, resources ...*iapmeshv1.Resource) []store.Entry {
+// withResources the same kind and name.
+func withResources(entries []store.Entry, resources ...*iapmeshv1.Resource) []store.Entry {
 	entries = slices.Clone(entries)
 	at := slices.IndexFunc(entries, func(e store.Entry) bool { return e.Key == state.PathManifest })
 	var m iapmeshv1.Manifest
@@ -56,7 +56,7 @@ func with(entries []store.Entry, resources ...*iapmeshv1.Resource) []store.Entry
 
 type resources = []*iapmeshv1.Resource
 
-func TestResources(t *testing.T) {
+func TestConvertMigratesOrRefusesRelease01Resources(t *testing.T) {
 	t.Parallel()
 	s := unpack(t, 1, "c2")
 	entries, at := s.stored("c2")
@@ -114,7 +114,7 @@ func TestResources(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			result, err := migrate.Convert(with(entries, c.resources...), at, keys)
+			result, err := migrate.Convert(withResources(entries, c.resources...), at, keys)
 			if c.refused != "" {
 				if !errors.Is(err, migrate.ErrRefused) || !strings.Contains(err.Error(), c.refused) {
 					t.Fatalf("Convert: got error %v, want ErrRefused containing %q", err, c.refused)
@@ -134,11 +134,11 @@ func TestResources(t *testing.T) {
 	}
 }
 
-func TestSessionsLastAnHourByDefault(t *testing.T) {
+func TestMigratedSessionMaxDefaultsToOneHour(t *testing.T) {
 	t.Parallel()
 	s := unpack(t, 1, "c2")
 	entries, at := s.stored("c2")
-	entries = with(entries, stored("Settings", "mesh", `,"issuer":"https://a.test","sign_in_host":"a.test"`))
+	entries = withResources(entries, stored("Settings", "mesh", `,"issuer":"https://a.test","sign_in_host":"a.test"`))
 	result := must.Get(migrate.Convert(entries, at, migrate.KeysOf(s.member("c2"))))
 	if got := must.Get(state.Build(result.Entries, at)).Config.Settings.Session.Max; got != resource.Duration(time.Hour) {
 		t.Errorf("session.max = %v, want 1h", time.Duration(got))

@@ -140,7 +140,7 @@ func (s *sample) stored(name string) ([]store.Entry, store.Revision) {
 }
 
 // checkMigratedState checks that a state in the current format has everything that the sample's mesh had.
-func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Member) *state.View {
+func (s *sample) checkMigratedState(entries []store.Entry, at store.Revision, m seal.Member) *state.View {
 	t := s.t
 	t.Helper()
 	for _, e := range entries {

@@ -24,25 +24,25 @@ import (
 var errInterrupted = errors.New("interrupted")
 
 // memoryStore is an in-memory store that is always the leader, and fails after a set number of commits.
-type memory struct {
+type memoryStore struct {
 	*statemap.Map
 	commits int
 }
 
-func newMemory(entries []store.Entry, at store.Revision) *memory {
-	m, txn := &memory{Map: statemap.New(store.Revision{}, 100)}, statemap.NewTxn()
+func newMemoryStore(entries []store.Entry, at store.Revision) *memoryStore {
+	m, txn := &memoryStore{Map: statemap.New(store.Revision{}, 100)}, statemap.NewTxn()
 	txn.Apply(entries)
 	m.Publish(txn.Commit(at), nil)
 	return m
 }
 
-func (m *memory) Sync(context.Context) (store.Revision, error) { return m.Revision(), nil }
+func (m *memoryStore) Sync(context.Context) (store.Revision, error) { return m.Revision(), nil }
 
-func (m *memory) RunAsLeader(ctx context.Context, f func(context.Context, store.Term) error) error {
+func (m *memoryStore) RunAsLeader(ctx context.Context, f func(context.Context, store.Term) error) error {
 	return f(ctx, 7)
 }
 
-func (m *memory) Commit(_ context.Context, t store.Txn) (store.Revision, error) {
+func (m *memoryStore) Commit(_ context.Context, t store.Txn) (store.Revision, error) {
 	at := m.Revision()
 	if err := t.Validate(); err != nil || t.Term != 7 {
 		return at, fmt.Errorf("commit in term %d: %w", t.Term, err)
@@ -60,7 +60,7 @@ func (m *memory) Commit(_ context.Context, t store.Txn) (store.Revision, error) 
 
 // lead runs the migration as the given leader, and interrupts it after the given number of commits. It
 // reports whether the migration finished, so that the leader's own work began.
-func (m *memory) lead(t *testing.T, as seal.Member, commits int) (began bool, err error) {
+func (m *memoryStore) lead(t *testing.T, as seal.Member, commits int) (began bool, err error) {
 	t.Helper()
 	m.commits = commits
 	err = migrate.Store{Store: m, Member: as,
@@ -69,7 +69,7 @@ func (m *memory) lead(t *testing.T, as seal.Member, commits int) (began bool, er
 	return began, err
 }
 
-func (m *memory) watch(t *testing.T, as seal.Member) (next func() (store.Change, error, bool)) {
+func (m *memoryStore) watch(t *testing.T, as seal.Member) (next func() (store.Change, error, bool)) {
 	t.Helper()
 	w := migrate.Watcher{Reader: m, Member: as, Logger: slog.New(slog.DiscardHandler)}
 	next, stop := iter.Pull2(w.Watch(t.Context(), store.Revision{}))
@@ -77,7 +77,7 @@ func (m *memory) watch(t *testing.T, as seal.Member) (next func() (store.Change,
 	return next
 }
 
-func TestInterruptedAfterEachCommit(t *testing.T) {
+func TestMigrationResumesAfterInterruptionAtEachCommit(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -85,13 +85,13 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 	entries, at := s.stored("c2")
 	// Add so many records that neither the resources nor the deletions fit into one commit.
 	for i := range store.MaxOps + 10 {
-		entries = with(entries, route(fmt.Sprint("r", i), ""))
+		entries = withResources(entries, route(fmt.Sprint("r", i), ""))
 		entries = append(entries, store.Entry{Key: fmt.Sprint("receipt/", i), Revision: at})
 	}
 	leaders, proxy := []seal.Member{s.member("c2"), s.member("c3")}, s.member("p1")
 	want := must.Get(state.Build(must.Get(migrate.Convert(entries, at, migrate.KeysOf(leaders[0]))).Entries, at))
 
-	m := newMemory(entries, at)
+	m := newMemoryStore(entries, at)
 	next := m.watch(t, proxy)
 	steps := 0
 	for began := false; !began; steps++ {
@@ -118,7 +118,7 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 	}
 
 	after := m.Current().List("")
-	if v := s.checkWhole(after, m.Revision(), leaders[0]); v.Config.Digest != want.Config.Digest {
+	if v := s.checkMigratedState(after, m.Revision(), leaders[0]); v.Config.Digest != want.Config.Digest {
 		t.Error("the configuration differs from the result of an uninterrupted migration, want the same digest")
 	}
 	for _, e := range entries { // sessions are checked against the revisions of these records
@@ -139,12 +139,12 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 	}
 }
 
-func TestLaterFormatsAreNeverWritten(t *testing.T) {
+func TestLaterFormatsNeedNoMigration(t *testing.T) {
 	t.Parallel()
 	for _, format := range []int{2, 3} {
 		s := unpack(t, format, "c2")
 		entries, at := s.stored("c2")
-		m := newMemory(entries, at)
+		m := newMemoryStore(entries, at)
 		if began, err := m.lead(t, s.member("c2"), 0); !began {
 			t.Errorf("format %d: the leader tried to commit (error: %v), want no migration", format, err)
 		}
@@ -154,24 +154,24 @@ func TestLaterFormatsAreNeverWritten(t *testing.T) {
 	}
 }
 
-func TestWhatCannotBeMigratedIsNeitherWrittenNorShown(t *testing.T) {
+func TestUnmigratableStateIsNotCommittedOrPublished(t *testing.T) {
 	t.Parallel()
 	s := unpack(t, 1, "c2", "p1")
 	good, at := s.stored("c2")
-	bad := with(good, cedar(`forbid (principal, action == Action::"tcp", resource);`))
+	bad := withResources(good, cedar(`forbid (principal, action == Action::"tcp", resource);`))
 
 	for name, c := range map[string]struct {
 		entries []store.Entry
 		leader  string
 	}{"a policy": {bad, "c2"}, "a leader without all keys": {good, "p1"}} {
-		if began, err := newMemory(c.entries, at).lead(t, s.member(c.leader), 0); began ||
+		if began, err := newMemoryStore(c.entries, at).lead(t, s.member(c.leader), 0); began ||
 			!errors.Is(err, migrate.ErrRefused) {
 			t.Errorf("%s: leader started = %t, error = %v; want ErrRefused and no start", name, began, err)
 		}
 	}
 
 	// An administrator corrects the configuration just as the node logs that it cannot use the state.
-	m := newMemory(bad, at)
+	m := newMemoryStore(bad, at)
 	m.commits = 1
 	correct := writerFunc(func() {
 		must.Get(m.Commit(t.Context(), store.Txn{Term: 7, Puts: slices.DeleteFunc(good,
@@ -197,12 +197,12 @@ func (f writerFunc) Write(p []byte) (int, error) {
 
 // Release 0.2 found no recipient groups in the state of 0.1, so it created them again, with new keys and
 // some new secrets. The migration must keep those secrets.
-func TestAStateOnWhich02HasRun(t *testing.T) {
+func TestMigrationKeepsSecretsCreatedByRelease02(t *testing.T) {
 	t.Parallel()
 	s := unpack(t, 1, "c2")
 	entries, at := s.stored("c2")
 	leader := s.member("c2")
-	m := newMemory(entries, at)
+	m := newMemoryStore(entries, at)
 
 	for name, secret := range map[string]string{"control": "sign-ins", "proxies": "handoff", "gossip": "ring"} {
 		g, key, err := seal.NewRecipientGroup(name, map[string][]byte{leader.Node: leader.Key.PublicKey()}, s.Time)
@@ -216,7 +216,7 @@ func TestAStateOnWhich02HasRun(t *testing.T) {
 	_, err := m.lead(t, leader, 100)
 	check(t, err)
 
-	v := s.checkWhole(m.Current().List(""), m.Revision(), leader)
+	v := s.checkMigratedState(m.Current().List(""), m.Revision(), leader)
 	if got := string(must.Get(leader.Open(v.Keyring, "control", "sign-ins"))); got != "by 0.2" {
 		t.Error("the migration replaced a secret that 0.2 created, want it kept")
 	}

@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/surface"
 )
 
-func TestFlags(t *testing.T) {
+func TestFlagsDetectsBreakingChanges(t *testing.T) {
 	t.Parallel()
 	const source = `package main
 func flags() {

@@ -47,7 +47,7 @@ func compileAPI(t *testing.T, dir, api, internal string) []*types.Package {
 	return []*types.Package{compile("m/"+dir, api, onePackage{id})}
 }
 
-func TestNewNamesNeedAReason(t *testing.T) {
+func TestNewExportedNamesMustBeListedWithReason(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		dir, api, internal, list string
@@ -90,7 +90,7 @@ func TestNewNamesNeedAReason(t *testing.T) {
 	}
 }
 
-func TestMovedTypesAreCompared(t *testing.T) {
+func TestMovedTypesAreComparedWithReleasedVersion(t *testing.T) {
 	t.Parallel()
 	const (
 		declarations = "type Kind int; const Full Kind = 1; type Check struct{ Next []*Check; Size int }\n" +

@@ -55,7 +55,7 @@ func checkReported(t *testing.T, breaks []string, want string) {
 	}
 }
 
-func TestCommands(t *testing.T) {
+func TestCommandsDetectsBreakingChanges(t *testing.T) {
 	t.Parallel()
 	// In a command's Use string, the second word is an argument, and the third is a required flag.
 	needs := func(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
@@ -103,7 +103,7 @@ func TestCommands(t *testing.T) {
 	}
 }
 
-func TestFields(t *testing.T) {
+func TestFieldsListsConfigPathsAndTypes(t *testing.T) {
 	t.Parallel()
 	type item struct {
 		Port  int        `yaml:"port,filled" json:"number,omitempty"`
@@ -130,7 +130,7 @@ func TestFields(t *testing.T) {
 	}
 }
 
-func TestMetrics(t *testing.T) {
+func TestMetricsDetectsBreakingChanges(t *testing.T) {
 	t.Parallel()
 	const source = `package p
 import prom "github.com/prometheus/client_golang/prometheus"
@@ -165,7 +165,7 @@ func histogram(name string, labels []string) { prom.NewHistogramVec(prom.Histogr
 }
 
 // This test fails if a metric is declared in a way that Metrics does not recognize.
-func TestMetricsFindsAllThatAreDocumented(t *testing.T) {
+func TestMetricsFindsEveryDocumentedMetric(t *testing.T) {
 	t.Parallel()
 	found, err := surface.Metrics(os.DirFS("../../.."))
 	if err != nil {
@@ -191,7 +191,7 @@ func TestMetricsFindsAllThatAreDocumented(t *testing.T) {
 	}
 }
 
-func TestProvider(t *testing.T) {
+func TestProviderDetectsBreakingSchemaChanges(t *testing.T) {
 	t.Parallel()
 	const schema = `{"provider_schemas": {"x": {
 		"provider": {"block": {"attributes": {"profile": {"type": "string", "optional": true}}}},
@@ -217,7 +217,7 @@ func TestProvider(t *testing.T) {
 		})
 }
 
-func TestProviderWithDynamicAttributes(t *testing.T) {
+func TestProviderDetectsBreakingChangesInDynamicAttributes(t *testing.T) {
 	t.Parallel()
 	const (
 		frame = `{"provider_schemas": {"x": {"resource_schemas": {"route": {"block": {"attributes": {"allow": %s}}}}}}}`
@@ -267,7 +267,7 @@ func TestProviderWithDynamicAttributes(t *testing.T) {
 	}
 }
 
-func TestModules(t *testing.T) {
+func TestModulesDetectsBreakingChanges(t *testing.T) {
 	t.Parallel()
 	const text = `variable "short" { default = 1 }
 variable "name" {
@@ -290,7 +290,7 @@ output "url" {
 	})
 }
 
-func TestChart(t *testing.T) {
+func TestChartDetectsBreakingValuesChanges(t *testing.T) {
 	t.Parallel()
 	const schema = `{"definitions": {"strings": {"type": "array", "items": {"type": "string"}}},
 		"properties": {"join": {"properties": {"addresses": {"$ref": "#/definitions/strings"}}},
@@ -313,7 +313,7 @@ type onePackage struct{ *types.Package }
 
 func (p onePackage) Import(string) (*types.Package, error) { return p.Package, nil }
 
-func TestExposedTypes(t *testing.T) {
+func TestExposedTypesDetectsBreakingChanges(t *testing.T) {
 	t.Parallel()
 	const (
 		public = `package api; import "m/internal/id"; type Server struct{}; func (*Server) Users() map[string][]id.User`

@@ -19,7 +19,7 @@ func change(reset, more bool, paths ...string) *iapmeshv1.FollowResponse {
 	return &iapmeshv1.FollowResponse{Message: &iapmeshv1.FollowResponse_Change{Change: c}}
 }
 
-func TestFilter(t *testing.T) {
+func TestFilterDropsUnneededRecordsAndCountsTraffic(t *testing.T) {
 	t.Parallel()
 	own, other, ca := state.NodePath("own"), state.NodePath("other"), state.AuthorityPath("1")
 	pong := &iapmeshv1.FollowResponse{Message: &iapmeshv1.FollowResponse_Pong{Pong: &iapmeshv1.Pong{Nonce: 3}}}

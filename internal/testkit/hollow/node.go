@@ -51,12 +51,12 @@ type node struct {
 	filter    *filter
 	logger    *slog.Logger
 
-	mesh       Mesh
-	handshakes handshakes   // shared by the pool
-	questions  handshakes   // a separate semaphore for dialToAsk
-	mayAsk     *atomic.Bool // see Pool.LetAsk
-	pingAlways *atomic.Bool // see Pool.PingAlways
-	asks       atomic.Int64 // number of calls to dialToAsk
+	mesh         Mesh
+	handshakes   handshakes   // shared by the pool
+	statusChecks handshakes   // a separate semaphore for dialToAsk
+	mayAsk       *atomic.Bool // see Pool.LetAsk
+	pingAlways   *atomic.Bool // see Pool.PingAlways
+	asks         atomic.Int64 // number of calls to dialToAsk
 
 	headStart atomic.Pointer[iapmeshv1.Change] // set by shareState; may be nil
 }
@@ -147,10 +147,10 @@ func (n *node) netDialer() *net.Dialer {
 // delay the leader's responses further.
 func (n *node) dialToAsk(ctx context.Context, network, address string) (net.Conn, error) {
 	n.asks.Add(1)
-	if !n.mayAsk.Load() || len(n.questions) > 0 {
+	if !n.mayAsk.Load() || len(n.statusChecks) > 0 {
 		return nil, fault.New(fault.Unavailable, "hollow nodes do not ask now")
 	}
-	return n.questions.dial(ctx, n.netDialer(), network, address)
+	return n.statusChecks.dial(ctx, n.netDialer(), network, address)
 }
 
 func (n *node) addresses() *iapmeshv1.Addresses {

@@ -37,12 +37,12 @@ type Mesh struct {
 
 // Pool holds the hollow nodes of one process. Call Stop to shut down the running nodes.
 type Pool struct {
-	dir        string
-	logger     *slog.Logger
-	handshakes handshakes
-	questions  handshakes // see dialToAsk
-	mayAsk     atomic.Bool
-	pingAlways atomic.Bool
+	dir          string
+	logger       *slog.Logger
+	handshakes   handshakes
+	statusChecks handshakes // see dialToAsk
+	mayAsk       atomic.Bool
+	pingAlways   atomic.Bool
 
 	mu    sync.Mutex
 	nodes map[string]*node // by name; guarded by mu
@@ -52,7 +52,7 @@ type Pool struct {
 // NewPool returns an empty pool. Each node gets a subdirectory of dir.
 func NewPool(dir string, logger *slog.Logger) *Pool {
 	return &Pool{dir: dir, logger: logger, handshakes: make(handshakes, maxHandshakes),
-		questions: make(handshakes, 1), nodes: map[string]*node{}, runs: map[string]*run{}}
+		statusChecks: make(handshakes, 1), nodes: map[string]*node{}, runs: map[string]*run{}}
 }
 
 // run is a node that has been started and not yet stopped.
@@ -71,7 +71,7 @@ func (p *Pool) Join(ctx context.Context, mesh Mesh, specs []Spec) error {
 	return each(ctx, specs, func(ctx context.Context, s Spec) error {
 		n := &node{directory: seal.Directory{Path: filepath.Join(p.dir, s.Name)}, address: s.Address,
 			filter: &filter{}, logger: p.logger.With("name", s.Name), mesh: mesh, mayAsk: &p.mayAsk,
-			pingAlways: &p.pingAlways, handshakes: p.handshakes, questions: p.questions}
+			pingAlways: &p.pingAlways, handshakes: p.handshakes, statusChecks: p.statusChecks}
 		if err := n.join(ctx, s); err != nil {
 			return fmt.Errorf("%s: %w", s.Name, err)
 		}

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
-func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
+func TestHostsConnectAcrossPartitionHealAndMove(t *testing.T) {
 	t.Parallel()
 	one, two, three := netip.MustParseAddr("10.1.0.1"), netip.MustParseAddr("10.2.0.1"),
 		netip.MustParseAddr("10.2.0.3")
@@ -53,7 +53,7 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 		}
 	}()
 
-	ask := func(at netip.Addr, within time.Duration) error {
+	connect := func(at netip.Addr, within time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), within)
 		defer cancel()
 		c, err := n.Host("one").Dial(ctx, "tcp", netip.AddrPortFrom(at, 80).String())
@@ -68,24 +68,24 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 	}
 
 	const long, short = time.Minute, 300 * time.Millisecond
-	if err := ask(two, long); err != nil {
+	if err := connect(two, long); err != nil {
 		t.Error(err)
 	}
 
 	n.Break(hosts.Cut("eu", "us"))
-	if err := ask(two, short); err == nil {
+	if err := connect(two, short); err == nil {
 		t.Error("the connection succeeded across a partition, want an error")
 	}
 
 	n.Break()
-	if err := ask(two, long); err != nil {
+	if err := connect(two, long); err != nil {
 		t.Errorf("connection after the partition healed: got error %v, want success", err)
 	}
 
 	if err := n.Host("two").Move(three); err != nil {
 		t.Fatal(err)
 	}
-	if err := ask(three, long); err != nil {
+	if err := connect(three, long); err != nil {
 		t.Errorf("connection to the host's new address: got error %v, want success", err)
 	}
 

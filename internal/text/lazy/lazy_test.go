@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-func TestInvalidPatternFailsTestsEvenIfUnused(t *testing.T) {
+func TestMustCompilePanicsImmediatelyInTests(t *testing.T) {
 	t.Parallel()
 	defer func() {
 		if recover() == nil {
@@ -18,7 +18,7 @@ func TestInvalidPatternFailsTestsEvenIfUnused(t *testing.T) {
 	lazy.MustCompile("(")
 }
 
-func TestProgramParsesOnceOnFirstUse(t *testing.T) { // not parallel: it changes os.Args
+func TestParseRunsOnceOnFirstUseOutsideTests(t *testing.T) { // not parallel: it changes os.Args
 	args := os.Args
 	os.Args = []string{"iapmesh"}
 	t.Cleanup(func() { os.Args = args })

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
-func TestPhrases(t *testing.T) {
+func TestPhraseFormatsCountsDurationsAndCommands(t *testing.T) {
 	t.Parallel()
 	span := func(d time.Duration) string { return fmt.Sprintln(phrase.LargestUnit(d)) }
 	for _, c := range [][2]string{

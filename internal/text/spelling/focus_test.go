@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
-func FuzzFocusChangesNoAnswer(f *testing.F) {
+func FuzzKnownForMatchesFullKnown(f *testing.F) {
 	for _, typed := range []string{"ana1@example.com", "A.na1@example.com", "an1@example.com", "anna1@example.com",
 		"ama1@example.com", "an1a@example.com", "ａna1@example.com", "okta/U-7", "okta/Ana1@example.com", "bob@example.com"} {
 		f.Add("okta/u7", "ana1@example.com", typed)
@@ -25,7 +25,7 @@ func FuzzFocusChangesNoAnswer(f *testing.F) {
 	})
 }
 
-func TestFocusSkipsUnrelatedUsers(t *testing.T) {
+func TestKnownForSkipsUnrelatedUsers(t *testing.T) {
 	t.Parallel()
 	known := spelling.NewKnownFor([]spelling.Name{spelling.OfUser("ana@example.com")})
 	known.AddUser("okta/bob", "bob@example.com", nil)

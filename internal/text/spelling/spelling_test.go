@@ -14,7 +14,7 @@ func knownNames() *spelling.Known {
 	return known
 }
 
-func TestUnlikelyNames(t *testing.T) {
+func TestDoubtAndTypoFlagLikelyMisspellings(t *testing.T) {
 	t.Parallel()
 	known := knownNames()
 	for kind, cases := range map[spelling.Kind]map[string]string{
@@ -42,9 +42,9 @@ func TestUnlikelyNames(t *testing.T) {
 	} {
 		for text, want := range cases {
 			n := spelling.Name{Kind: kind, Text: text}
-			said := n.Doubt(known) + n.Typo(known)
-			if err := n.Check(); err != nil || !strings.Contains(said, want) || want == "" && said != "" {
-				t.Errorf("hint for %s = %q (Check error: %v), want one containing %q (empty means none)", n, said, err, want)
+			hint := n.Doubt(known) + n.Typo(known)
+			if err := n.Check(); err != nil || !strings.Contains(hint, want) || want == "" && hint != "" {
+				t.Errorf("hint for %s = %q (Check error: %v), want one containing %q (empty means none)", n, hint, err, want)
 			}
 		}
 	}
@@ -62,8 +62,8 @@ func FuzzName(f *testing.F) {
 		for _, kind := range []spelling.Kind{spelling.Group, spelling.User, spelling.Email, spelling.Domain,
 			spelling.EmailPattern, spelling.DomainPattern, spelling.Claim} {
 			n := spelling.Name{Kind: kind, Text: text}
-			if said := n.Doubt(known) + n.Typo(known); said != "" && known.Has(n) {
-				t.Errorf("a known name has the hint %s, want none", said)
+			if hint := n.Doubt(known) + n.Typo(known); hint != "" && known.Has(n) {
+				t.Errorf("a known name has the hint %s, want none", hint)
 			}
 			if err := n.Check(); err != nil && !fault.Is(err, fault.Invalid) {
 				t.Errorf("Check of %s: got error %v, want Invalid", n, err)

@@ -36,7 +36,7 @@ func decode(text string, into *config) error {
 	return docs[0].Decode(into)
 }
 
-func TestDecodeKeepsWhatIsLeftOut(t *testing.T) {
+func TestDecodeKeepsDefaultsOfOmittedFields(t *testing.T) {
 	t.Parallel()
 	got := config{Name: "default", Size: 7}
 	got.Listen.Ops = "127.0.0.1:1"
@@ -61,7 +61,7 @@ func TestDecodeKeepsWhatIsLeftOut(t *testing.T) {
 	}
 }
 
-func TestDecodeNamesAllProblemsAtOnce(t *testing.T) {
+func TestDecodeReportsAllProblemsAtOnce(t *testing.T) {
 	t.Parallel()
 	const text = "nmae: x\nsize: big\non: 1\ntags: [a]\nlisten: {osp: x}\nparts: [{roles: []}, ]\ninner: x\nsets: {a: []}\n"
 	err := decode(text, &config{})

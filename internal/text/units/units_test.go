@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/units"
 )
 
-func TestDurationsSizesAndTimes(t *testing.T) {
+func TestParseDurationsSizesAndTimes(t *testing.T) {
 	t.Parallel()
 	for text, hours := range map[string]time.Duration{"7d": 168, "1w": 168, "1d12h": 36, "1.5d": 36, "2h": 2,
 		"7": 0, "1d-1h": 0, "99999w": 0, "d": 0} {

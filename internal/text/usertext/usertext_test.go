@@ -19,7 +19,7 @@ func inUTF16(order binary.AppendByteOrder, text string) string {
 	return string(out)
 }
 
-func TestEveryWayToSaveReadsTheSame(t *testing.T) {
+func TestReadNormalizesEncodingsAndLineEndings(t *testing.T) {
 	t.Parallel()
 	const clean = "name: café 🔑\nkind: Zone\n"
 	windows := "\uFEFF" + strings.ReplaceAll(clean, "\n", "\r\n")
@@ -42,7 +42,7 @@ func TestEveryWayToSaveReadsTheSame(t *testing.T) {
 	}
 }
 
-func TestRefusalsNameTheEncoding(t *testing.T) {
+func TestReadErrorsNameUnsupportedEncoding(t *testing.T) {
 	t.Parallel()
 	wide := inUTF16(binary.LittleEndian, "\uFEFF# a")
 	for saved, want := range map[string]string{
@@ -60,7 +60,7 @@ func TestRefusalsNameTheEncoding(t *testing.T) {
 	}
 }
 
-func TestBinarySecretsStay(t *testing.T) {
+func TestSecretLeavesBinaryDataUnchanged(t *testing.T) {
 	t.Parallel()
 	random := rand.NewChaCha8([32]byte{})
 	for range 1000 {

@@ -28,7 +28,7 @@ func ruleOf(p *platformtest.Platform) *keyring.TokenRule {
 		Claims: map[string][]string{"sub": {"other", platformtest.Subject}, "kubernetes.io.namespace": {"mesh"}}}
 }
 
-func TestRefusalsTellTheSenderNothingOfTheRule(t *testing.T) {
+func TestRefusalsDoNotRevealRuleOrToken(t *testing.T) {
 	t.Parallel()
 	p, stranger, now := platformtest.Start(t), platformtest.Start(t), time.Now()
 	pod := func(changes claims) string { return p.Pod(audience, now, changes) }
@@ -87,7 +87,7 @@ func TestRefusalsTellTheSenderNothingOfTheRule(t *testing.T) {
 	}
 }
 
-func TestEverySpellingOfATokenHasOneDigest(t *testing.T) {
+func TestEquivalentTokenEncodingsHaveSameDigest(t *testing.T) {
 	t.Parallel()
 	p := platformtest.Start(t)
 	var v jointoken.Verifier
@@ -121,7 +121,7 @@ func TestEverySpellingOfATokenHasOneDigest(t *testing.T) {
 
 // The payloads are shaped as in cloud.google.com/compute/docs/instances/verifying-instance-identity, with
 // format=full, and docs.aws.amazon.com/IAM/latest/UserGuide/id_roles_providers_outbound_token_claims.html.
-func TestTokensOfGCPAndAWS(t *testing.T) {
+func TestVerifyMatchesClaimsOfGCPAndAWSTokens(t *testing.T) {
 	t.Parallel()
 	forGCP, errRSA := rsa.GenerateKey(rand.Reader, 2048)
 	forAWS, errEC := ecdsa.GenerateKey(elliptic.P384(), rand.Reader)
@@ -169,7 +169,7 @@ func TestTokensOfGCPAndAWS(t *testing.T) {
 	}
 }
 
-func TestKeysOfAnIssuerComeAndGo(t *testing.T) {
+func TestVerifyHandlesIssuerOutageAndKeyRotation(t *testing.T) {
 	t.Parallel()
 	p, now := platformtest.Start(t), time.Now()
 	var v jointoken.Verifier
@@ -205,7 +205,7 @@ func TestKeysOfAnIssuerComeAndGo(t *testing.T) {
 	}
 }
 
-func TestCheckRule(t *testing.T) {
+func TestCheckRuleRejectsInvalidKeysAndCAs(t *testing.T) {
 	t.Parallel()
 	p := platformtest.Start(t)
 	with := func(entry string) string { return strings.Replace(p.Keys(), "[", "["+entry+",", 1) }

@@ -52,7 +52,7 @@ func newKey(t *testing.T, keyID, tokenID, more string) (entry, token string) {
 	return "{" + more + string(raw[1:]), token
 }
 
-func TestUnusableEntriesAreLeftOut(t *testing.T) {
+func TestParseSkipsUnusableEntries(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		keyID, tokenID, more string
@@ -103,7 +103,7 @@ func newIssuer(t *testing.T) *issuer {
 	return i
 }
 
-func TestRefetch(t *testing.T) {
+func TestCacheRefetchesKeysAccordingToPolicy(t *testing.T) {
 	t.Parallel()
 	i := newIssuer(t)
 	first, byFirst := newKey(t, "k", "k", "")
@@ -140,7 +140,7 @@ func TestRefetch(t *testing.T) {
 	}
 }
 
-func TestConcurrentTokensShareAFetch(t *testing.T) {
+func TestConcurrentVerificationsShareOneFetch(t *testing.T) {
 	t.Parallel()
 	i := newIssuer(t)
 	entry, token := newKey(t, "k", "k", "")

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 )
 
-func TestPgxReadsAFatalError(t *testing.T) {
+func TestFatalMessageIsReadableByPgx(t *testing.T) {
 	t.Parallel()
 	message := pgwire.Fatal(pgwire.AdminShutdown, "a\x00Cb")
 	got, err := pgproto3.NewFrontend(bytes.NewReader(message), nil).Receive()

@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
 
-func TestLookups(t *testing.T) {
+func TestOfAndOfClientLookUpSchemes(t *testing.T) {
 	t.Parallel()
 	for url, want := range map[string]string{
 		"tcp://a:1": "tcp", "ssh://a:22": "ssh", "postgres://a:1": "postgres",

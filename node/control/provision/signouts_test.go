@@ -13,19 +13,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestSignOutsOfANodeAreBounded(t *testing.T) {
+func TestSignOutsPerNodeAreLimited(t *testing.T) {
 	t.Parallel()
 	view := &state.View{Keyring: &keyring.Snapshot{}}
 	now := time.Date(2026, 12, 1, 18, 0, 0, 0, time.UTC)
-	var evening provision.SignOuts
-	stand := map[string]*keyring.Revocation{}
-	view.Keyring.Revocations = map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSession: stand}
+	var limiter provision.SignOuts
+	revocations := map[string]*keyring.Revocation{}
+	view.Keyring.Revocations = map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSession: revocations}
 
 	end := func(proved bool, reason string) error {
 		now = now.Add(12 * time.Millisecond)
-		err := evening.End(view, "n-1", proved, now)
+		err := limiter.End(view, "n-1", proved, now)
 		if err == nil {
-			stand[fmt.Sprint(len(stand))] = &keyring.Revocation{By: "node/n-1", Reason: reason}
+			revocations[fmt.Sprint(len(revocations))] = &keyring.Revocation{By: "node/n-1", Reason: reason}
 		}
 		return err
 	}
@@ -37,7 +37,7 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 	}
 
 	var err error
-	for err == nil && len(stand) <= provision.MaxSignOuts {
+	for err == nil && len(revocations) <= provision.MaxSignOuts {
 		err = end(true, "signed out")
 	}
 	wantKind(t, "more than that", err, fault.Exhausted, "node n-1 has ended 60000 sessions")
@@ -47,7 +47,7 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 		"has ended 60000 sessions")
 	must.Do(t, leader.End(view, "n-2", true, now))
 
-	clear(stand) // the revocations have expired
+	clear(revocations) // the revocations have expired
 	now = now.Add(time.Minute)
 	must.Do(t, end(true, "signed out"))
 
@@ -58,13 +58,13 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 	wantKind(t, "invented sessions", err, fault.Exhausted, "is ending too many sessions at once")
 	must.Do(t, end(true, "signed out")) // sign-outs with a token are still accepted
 
-	clear(stand)
+	clear(revocations)
 	for range provision.MaxUnprovedEnds + 1000 { // slow enough to pass the rate limit
 		now = now.Add(200 * time.Millisecond)
 		_ = end(false, invented)
 	}
-	if len(stand) != provision.MaxUnprovedEnds {
-		t.Errorf("stored revocations of sessions without a token = %d, want %d", len(stand), provision.MaxUnprovedEnds)
+	if len(revocations) != provision.MaxUnprovedEnds {
+		t.Errorf("stored revocations of sessions without a token = %d, want %d", len(revocations), provision.MaxUnprovedEnds)
 	}
 }
 

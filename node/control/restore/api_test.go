@@ -15,12 +15,12 @@ import (
 
 // fakeRestoreStream decodes each of its parts as a request, and returns an error for a part that is not a
 // valid message.
-type sent struct {
+type fakeRestoreStream struct {
 	grpc.ClientStreamingServer[iapmeshv1.RestoreRequest, iapmeshv1.RestoreResponse]
 	parts [][]byte
 }
 
-func (s *sent) Recv() (*iapmeshv1.RestoreRequest, error) {
+func (s *fakeRestoreStream) Recv() (*iapmeshv1.RestoreRequest, error) {
 	if len(s.parts) == 0 {
 		return nil, io.EOF
 	}
@@ -32,7 +32,7 @@ func (s *sent) Recv() (*iapmeshv1.RestoreRequest, error) {
 
 // A dry run of release 0.1 signs the same statement as a real restore, so ignoring its unknown dry_run
 // field would start a restore.
-func TestADryRunOfRelease01IsRefused(t *testing.T) {
+func TestDryRunFromRelease01IsRejected(t *testing.T) {
 	t.Parallel()
 	begin := &iapmeshv1.RestoreBegin{Statement: &iapmeshv1.RestorationStatement{MeshId: "m-1"}}
 	begin.ProtoReflect().SetUnknown([]byte{5 << 3, 1}) // dry_run = 5, true
@@ -41,7 +41,7 @@ func TestADryRunOfRelease01IsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if _, err := receiveSnapshot(&sent{parts: [][]byte{part}}); err == nil ||
+	if _, err := receiveSnapshot(&fakeRestoreStream{parts: [][]byte{part}}); err == nil ||
 		!strings.Contains(err.Error(), "a field that this node does not recognize") {
 		t.Errorf("receiveSnapshot: got error %v, want one about an unrecognized field", err)
 	}
@@ -77,7 +77,7 @@ func FuzzReceiveSnapshot(f *testing.F) {
 	end := encode(
 		&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_End{End: &iapmeshv1.RestoreEnd{Trailer: &iapmeshv1.SnapshotTrailer{Count: 2, Digest: digest[:]}}}})
 
-	if in, err := receiveSnapshot(&sent{parts: [][]byte{begin, middle, end}}); err != nil ||
+	if in, err := receiveSnapshot(&fakeRestoreStream{parts: [][]byte{begin, middle, end}}); err != nil ||
 		len(in.Entries) != 2 || in.Statement.Mesh != "m-1" || len(in.Reported) != 1 {
 		f.Fatalf("receiveSnapshot of a valid snapshot = %v, %v; want two entries and one denial for mesh m-1", in, err)
 	}
@@ -91,7 +91,7 @@ func FuzzReceiveSnapshot(f *testing.F) {
 		encode(&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_End{}}))
 
 	f.Fuzz(func(t *testing.T, first, second, third []byte) {
-		in, err := receiveSnapshot(&sent{parts: [][]byte{first, second, third}})
+		in, err := receiveSnapshot(&fakeRestoreStream{parts: [][]byte{first, second, third}})
 		if err != nil {
 			return
 		}

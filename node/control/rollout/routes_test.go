@@ -57,7 +57,7 @@ func routeIn(name string, regions ...string) *resource.Route {
 	return r
 }
 
-func TestWhichRoutesCannotBeServed(t *testing.T) {
+func TestWarningsForRoutesThatCannotBeServed(t *testing.T) {
 	t.Parallel()
 	const (
 		noEntry = "no proxy is accepting user requests: "

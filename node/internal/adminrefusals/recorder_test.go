@@ -66,7 +66,7 @@ func (f *fixture) refuse(subject string, n int) {
 
 // wantRefusals checks how many refusals of a subject have their own audit record, and how many are only
 // counted.
-func (f *fixture) want(t *testing.T, subject string, recorded, counted uint64) {
+func (f *fixture) wantRefusals(t *testing.T, subject string, recorded, counted uint64) {
 	t.Helper()
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -95,8 +95,8 @@ func TestFloodIsCountedAndHidesNoOtherCaller(t *testing.T) {
 		f.refuse("admin/quiet", 2)
 
 		time.Sleep(61 * time.Second)
-		f.want(t, "admin/noisy", 60, 4940)
-		f.want(t, "admin/quiet", 2, 0)
+		f.wantRefusals(t, "admin/noisy", 60, 4940)
+		f.wantRefusals(t, "admin/quiet", 2, 0)
 		if len(f.records) > 100 {
 			t.Errorf("one caller with many addresses caused %d audit records, want at most 100", len(f.records))
 		}
@@ -104,11 +104,11 @@ func TestFloodIsCountedAndHidesNoOtherCaller(t *testing.T) {
 		// The limit starts again, and the last counts are written at shutdown.
 		f.refuse("admin/noisy", 61)
 		stop()
-		f.want(t, "admin/noisy", 120, 4941)
+		f.wantRefusals(t, "admin/noisy", 120, 4941)
 	})
 }
 
-func TestFloodHidesNoOtherCallOfTheCaller(t *testing.T) {
+func TestFloodOfOneRPCDoesNotHideCallersOtherRPCs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f, stop := start(t, true)
@@ -119,7 +119,7 @@ func TestFloodHidesNoOtherCallOfTheCaller(t *testing.T) {
 		}
 
 		stop()
-		f.want(t, "admin/noisy", 61, 41)
+		f.wantRefusals(t, "admin/noisy", 61, 41)
 	})
 }
 
@@ -133,7 +133,7 @@ func TestRetriesWithARevokedProfileAreCounted(t *testing.T) {
 		}
 
 		stop()
-		f.want(t, "admin/gone", 1, 39)
+		f.wantRefusals(t, "admin/gone", 1, 39)
 	})
 }
 
@@ -147,7 +147,7 @@ func TestManyCallersCannotHideAnotherCaller(t *testing.T) {
 		f.refuse("admin/quiet", 3)
 
 		stop()
-		f.want(t, "admin/quiet", 1, 2)
+		f.wantRefusals(t, "admin/quiet", 1, 2)
 	})
 }
 
@@ -162,18 +162,18 @@ func TestRefusalsAreCountedWhileTheSpoolIsFull(t *testing.T) {
 
 		f.setFull(false)
 		stop()
-		f.want(t, "admin/ana", 0, 7)
+		f.wantRefusals(t, "admin/ana", 0, 7)
 	})
 }
 
-func TestOtherNodesWriteOnlyWhatTheyMay(t *testing.T) {
+func TestNonControlNodeWritesOnlyRefusalCounts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f, stop := start(t, false)
 		f.refuse("admin/ana", 70)
 
 		stop()
-		f.want(t, "admin/ana", 0, 70)
+		f.wantRefusals(t, "admin/ana", 0, 70)
 		for _, r := range f.records {
 			if doubt := new(audit.Writer).Implausible(&r); doubt != "" {
 				t.Errorf("record %+v would be flagged as forged: %s", r, doubt)

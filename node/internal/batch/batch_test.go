@@ -20,16 +20,16 @@ import (
 )
 
 // singleConnListener returns the same connection from every Accept.
-type one struct {
+type singleConnListener struct {
 	net.Listener
 	conn net.Conn
 }
 
-func (o one) Accept() (net.Conn, error) { return o.conn, nil }
+func (o singleConnListener) Accept() (net.Conn, error) { return o.conn, nil }
 
 func wrap(t *testing.T, c net.Conn) *batch.Conn {
 	t.Helper()
-	wrapped, err := (&batch.Listener{Listener: one{conn: c}}).Accept()
+	wrapped, err := (&batch.Listener{Listener: singleConnListener{conn: c}}).Accept()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -45,7 +45,7 @@ func pipe(t *testing.T) (*batch.Conn, net.Conn) {
 	return wrap(t, ours), theirs
 }
 
-func TestEverythingArrivesInOrderWithoutAFurtherWrite(t *testing.T) {
+func TestAllBytesArriveInOrderWithoutFlush(t *testing.T) {
 	t.Parallel()
 	c, theirs := pipe(t)
 	want := make([]byte, 4<<20)
@@ -74,22 +74,22 @@ func TestEverythingArrivesInOrderWithoutAFurtherWrite(t *testing.T) {
 }
 
 // countingConn discards all writes and counts the Write calls.
-type counted struct {
+type countingConn struct {
 	net.Conn
 	calls atomic.Int64
 }
 
-func (c *counted) Write(b []byte) (int, error) {
+func (c *countingConn) Write(b []byte) (int, error) {
 	c.calls.Add(1)
 	return len(b), nil
 }
 
-func (*counted) Close() error { return nil }
+func (*countingConn) Close() error { return nil }
 
-func TestWritesAreSentTogetherOnlyAfterBegin(t *testing.T) {
+func TestWritesAreBatchedOnlyAfterBegin(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		to := &counted{}
+		to := &countingConn{}
 		c := wrap(t, to)
 		const writes = 10_000
 		calls := func() int64 {
@@ -111,7 +111,7 @@ func TestWritesAreSentTogetherOnlyAfterBegin(t *testing.T) {
 	})
 }
 
-func TestLittleIsKeptForAClientThatDoesNotRead(t *testing.T) {
+func TestBufferIsBoundedWhenClientDoesNotRead(t *testing.T) {
 	t.Parallel()
 	c, theirs := pipe(t)
 	c.Begin()
@@ -137,7 +137,7 @@ func TestLittleIsKeptForAClientThatDoesNotRead(t *testing.T) {
 }
 
 // If a write succeeded after earlier bytes were lost, the peer would receive a stream with a gap.
-func TestNothingFollowsBytesThatWereLost(t *testing.T) {
+func TestWritesKeepFailingAfterBytesWereLost(t *testing.T) {
 	t.Parallel()
 	c, theirs := pipe(t)
 	c.Begin()
@@ -161,7 +161,7 @@ func TestNothingFollowsBytesThatWereLost(t *testing.T) {
 }
 
 // Delivering the buffered data on Close depends on how crypto/tls closes a connection.
-func TestTLSLosesNothingWhenItCloses(t *testing.T) {
+func TestTLSCloseDeliversBufferedData(t *testing.T) {
 	t.Parallel()
 	example := httptest.NewTLSServer(nil) // only its certificate is used
 	example.Close()
@@ -184,7 +184,7 @@ func TestTLSLosesNothingWhenItCloses(t *testing.T) {
 	})
 }
 
-func TestCorkedWritesLeaveTogetherAndInOrder(t *testing.T) {
+func TestCorkedWritesAreSentTogetherAndInOrder(t *testing.T) {
 	t.Parallel()
 	c, theirs := pipe(t)
 	go func() {

@@ -29,7 +29,7 @@ func nodes() *keyring.Snapshot {
 	}})
 }
 
-func TestOnlyTrustedNodesMayAsk(t *testing.T) {
+func TestVerifyAcceptsOnlyFreshTokensOfTrustedNodes(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	if !clientaddr.Verify(clientaddr.Token("px", keyOf("a"), now), nodes(), now) {
@@ -62,7 +62,7 @@ func FuzzVerify(f *testing.F) {
 	})
 }
 
-func TestForwarders(t *testing.T) {
+func TestForwardersListsOnlyFrequentUntrustedPrivateAddresses(t *testing.T) {
 	t.Parallel()
 	var seen clientaddr.Forwarders
 	now, balancer := time.Now(), netip.MustParseAddr("10.1.0.9")

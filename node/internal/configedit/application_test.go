@@ -70,7 +70,7 @@ func TestReleasedFormInputsKeepTheirMeaning(t *testing.T) {
 	})
 }
 
-func TestFormsAcceptSetupsAnswers(t *testing.T) {
+func TestFormsAcceptSameInputAsSetupCommand(t *testing.T) {
 	t.Parallel()
 	checkForms(t, map[string]string{
 		"everyone":            `[{"authenticated":true}]`,

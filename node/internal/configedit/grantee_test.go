@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestFormsAcceptPeople(t *testing.T) {
+func TestFormsAcceptEmailAddressesAndUserIDs(t *testing.T) {
 	t.Parallel()
 	config := compile(t, "[{emails: [Bob@example.com], acr: [phr]}, {groups: [dev/a]}]")
 	wiki := config.Route("wiki")

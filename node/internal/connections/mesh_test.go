@@ -46,13 +46,13 @@ type proxy struct {
 	v1.UnimplementedNodeConnectionServiceServer
 	*testMesh
 	name        string
-	has         []*v1.Connection
+	connections []*v1.Connection
 	gone, stuck bool // how the proxy reacts to EndNodeConnection: the connection is not found, or the call hangs
 	clean       bool
 }
 
 func (p *proxy) ListNodeConnections(context.Context, *v1.ListNodeConnectionsRequest) (*v1.ListNodeConnectionsResponse, error) {
-	return &v1.ListNodeConnectionsResponse{Connections: p.has}, nil
+	return &v1.ListNodeConnectionsResponse{Connections: p.connections}, nil
 }
 
 func (p *proxy) EndNodeConnection(ctx context.Context, r *v1.EndNodeConnectionRequest) (*v1.EndNodeConnectionResponse, error) {
@@ -123,11 +123,11 @@ func (w *testMesh) list() *v1.ListConnectionsResponse {
 
 // relay sets up one connection that the proxy near relays to the proxy far.
 func (w *testMesh) relay() {
-	w.proxies["near"].has = []*v1.Connection{{Id: id}}
-	w.proxies["far"].has = []*v1.Connection{{Id: id, FromNodeId: "near", AtServer: true, Account: "deploy"}}
+	w.proxies["near"].connections = []*v1.Connection{{Id: id}}
+	w.proxies["far"].connections = []*v1.Connection{{Id: id, FromNodeId: "near", AtServer: true, Account: "deploy"}}
 }
 
-func TestARelayedConnectionIsListedOnce(t *testing.T) {
+func TestRelayedConnectionIsListedOnce(t *testing.T) {
 	t.Parallel()
 	w := newTestMesh(t, "near", "far", "stolen")
 	w.relay()
@@ -135,18 +135,18 @@ func TestARelayedConnectionIsListedOnce(t *testing.T) {
 		t.Errorf("ListConnections = %v, want a complete list with one connection, on far", resp)
 	}
 
-	w.proxies["stolen"].has = []*v1.Connection{{Id: id, FromNodeId: "far", AtServer: true}}
+	w.proxies["stolen"].connections = []*v1.Connection{{Id: id, FromNodeId: "far", AtServer: true}}
 	if resp := w.list(); !slices.ContainsFunc(resp.Connections, func(c *v1.Connection) bool { return c.Node == "far" }) {
 		t.Errorf("ListConnections = %v, want far's connection listed even though another proxy claims to serve it", resp)
 	}
 
-	w.proxies["far"].has, w.proxies["stolen"].has = nil, nil
+	w.proxies["far"].connections, w.proxies["stolen"].connections = nil, nil
 	if resp := w.list(); len(resp.Connections) != 1 || resp.Connections[0].Node != "near" {
 		t.Errorf("ListConnections with only the relay = %v, want one connection, on near", resp)
 	}
 }
 
-func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
+func TestListReportsUnresponsiveProxiesBeforeDeadline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		names := []string{"old", "well"}
@@ -154,7 +154,7 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 			names = append(names, fmt.Sprintf("hangs-%04d", i))
 		}
 		w, began := newTestMesh(t, names...), time.Now()
-		w.proxies["well"].has = []*v1.Connection{{Id: id}}
+		w.proxies["well"].connections = []*v1.Connection{{Id: id}}
 
 		time.AfterFunc(time.Second, func() {
 			w.mu.Lock()
@@ -181,14 +181,14 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 
 // The test uses virtual time, because on a busy machine 11,000 connections can take longer than the timeout
 // for a proxy.
-func TestAnswersAreLimitedText(t *testing.T) {
+func TestListSanitizesAndTruncatesProxyResponses(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, answersAreLimitedText)
+	synctest.Test(t, testListSanitizesAndTruncates)
 }
 
-func answersAreLimitedText(t *testing.T) {
+func testListSanitizesAndTruncates(t *testing.T) {
 	w := newTestMesh(t, strings.Fields("a b c d e f g h i j k")...)
-	w.proxies["a"].has = []*v1.Connection{{Id: "\x1b[2J", Email: strings.Repeat("ü", 5000), Server: "a\u202eb\n",
+	w.proxies["a"].connections = []*v1.Connection{{Id: "\x1b[2J", Email: strings.Repeat("ü", 5000), Server: "a\u202eb\n",
 		Node: "b", NodeId: "b", Region: "us", StartedAt: &timestamppb.Timestamp{Seconds: 1 << 60}}}
 
 	resp := w.list()
@@ -199,14 +199,14 @@ func answersAreLimitedText(t *testing.T) {
 			c, err)
 	}
 
-	w.proxies["a"].has = slices.Repeat([]*v1.Connection{{}}, 1001)
+	w.proxies["a"].connections = slices.Repeat([]*v1.Connection{{}}, 1001)
 	if resp = w.list(); resp.Complete || !resp.Truncated || len(resp.Connections) != 1000 {
 		t.Errorf("1001 connections on one proxy: %d listed, complete = %t; want 1000 and incomplete",
 			len(resp.Connections), resp.Complete)
 	}
 
 	for _, p := range w.proxies {
-		p.has = slices.Repeat([]*v1.Connection{{}}, 1000)
+		p.connections = slices.Repeat([]*v1.Connection{{}}, 1000)
 	}
 	if resp = w.list(); resp.Complete || !resp.Truncated || len(resp.Connections) != 10_000 {
 		t.Errorf("11,000 connections in total: %d listed, complete = %t; want 10000 and incomplete",
@@ -219,7 +219,7 @@ func TestEndConnection(t *testing.T) {
 	all := []string{"record connection.end by admin/eve: why", "near admin/eve later=true", "far admin/eve later=false",
 		"near admin/eve later=false"}
 	twin := func(near, _ *proxy) {
-		near.has = append(near.has, &v1.Connection{Id: id[:31] + "0"}, &v1.Connection{Id: id + "0"})
+		near.connections = append(near.connections, &v1.Connection{Id: id[:31] + "0"}, &v1.Connection{Id: id + "0"})
 	}
 
 	for name, tc := range map[string]struct {
@@ -264,7 +264,7 @@ func TestEndConnection(t *testing.T) {
 	}
 }
 
-func TestOnlyControlNodesAskAProxy(t *testing.T) {
+func TestOnlyControlNodesMayListOrEndProxyConnections(t *testing.T) {
 	t.Parallel()
 	w := newTestMesh(t, "proxy")
 	for _, caller := range []string{"ctl", "proxy", "revoked", "unknown"} {
@@ -279,7 +279,7 @@ func TestOnlyControlNodesAskAProxy(t *testing.T) {
 	}
 }
 
-func TestEndSaysIfAStatementMayRun(t *testing.T) {
+func TestEndConnectionReportsIfStatementMayStillRun(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		protocol      string
@@ -289,7 +289,7 @@ func TestEndSaysIfAStatementMayRun(t *testing.T) {
 			w := newTestMesh(t, "near", "far")
 			w.relay()
 			far := w.proxies["far"]
-			far.has[0].Protocol, far.clean = tc.protocol, tc.clean
+			far.connections[0].Protocol, far.clean = tc.protocol, tc.clean
 			w.proxies["near"].clean = !tc.clean // the relay cannot know this, so its answer must be ignored
 
 			resp, err := w.mesh.EndConnection(t.Context(), &v1.EndConnectionRequest{Id: id, Reason: "why"})

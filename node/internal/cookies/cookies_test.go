@@ -12,7 +12,7 @@ import (
 )
 
 // followUpRequest returns a request that carries the cookies that a response has set.
-func next(t *testing.T, w *httptest.ResponseRecorder, path string) *http.Request {
+func followUpRequest(t *testing.T, w *httptest.ResponseRecorder, path string) *http.Request {
 	r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, path, nil)
 	for _, line := range w.Header()["Set-Cookie"] {
 		c, err := http.ParseSetCookie(line)
@@ -24,12 +24,12 @@ func next(t *testing.T, w *httptest.ResponseRecorder, path string) *http.Request
 	return r
 }
 
-func TestLongValues(t *testing.T) {
+func TestLongCookieRoundTripsUpToSizeLimit(t *testing.T) {
 	t.Parallel()
 	c := cookies.Long{Name: "a", Path: "/"}
 	for size, fits := range map[int]bool{1: true, 3799: true, 3800: true, 7600: true, 11399: true, 11400: false} {
 		w, value := httptest.NewRecorder(), strings.Repeat("2", size)
-		if c.Write(w, value, time.Hour) != fits || (c.Read(next(t, w, "/")) == value) != fits {
+		if c.Write(w, value, time.Hour) != fits || (c.Read(followUpRequest(t, w, "/")) == value) != fits {
 			t.Errorf("value of %d bytes: Write's result or the round trip is wrong, want both to report fits = %v", size, fits)
 		}
 	}
@@ -44,7 +44,7 @@ func FuzzKeptAddress(f *testing.F) {
 	f.Fuzz(func(t *testing.T, address, planted string) {
 		address = address[:min(len(address), cookies.MaxAddress)]
 		w := httptest.NewRecorder()
-		r := next(t, w, cookies.KeepAddress(w, "/return/", address))
+		r := followUpRequest(t, w, cookies.KeepAddress(w, "/return/", address))
 		if got := cookies.KeptAddress(r); got != address {
 			t.Errorf("an address of %d bytes came back as a different one of %d bytes", len(address), len(got))
 		}

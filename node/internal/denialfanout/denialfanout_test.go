@@ -110,7 +110,7 @@ func TestUnreachedNodesHaveReasons(t *testing.T) {
 	})
 }
 
-func TestGossipIsNoConfirmation(t *testing.T) {
+func TestGossipDoesNotReplaceDirectConfirmation(t *testing.T) {
 	t.Parallel()
 	eu, members := region("eu", 1000)
 	var calls atomic.Int32

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestAffectedRoutesIncludeThoseWithAForbid(t *testing.T) {
+func TestAffectedRoutesIncludeDeviceRequirementInForbidPolicy(t *testing.T) {
 	t.Parallel()
 	docs := must.Get(resource.Parse("mesh.yaml", fmt.Appendf(nil, `
 {kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com,

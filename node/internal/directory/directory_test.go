@@ -24,7 +24,7 @@ import (
 
 // fakeRecords is an in-memory record store with a Mirror on top. Each record holds the subject of a
 // session.
-type engine struct {
+type fakeRecords struct {
 	*directory.Mirror
 	t         *testing.T
 	stopWatch chan struct{}
@@ -37,8 +37,8 @@ type engine struct {
 	scans, decodes int
 }
 
-func newEngine(t *testing.T) *engine {
-	e := &engine{t: t, values: map[string]string{"1": "ana", "2": "bob"}, stopWatch: make(chan struct{})}
+func newFakeRecords(t *testing.T) *fakeRecords {
+	e := &fakeRecords{t: t, values: map[string]string{"1": "ana", "2": "bob"}, stopWatch: make(chan struct{})}
 	e.Mirror = directory.NewMirror(directory.Config{Records: e, Term: func() store.Term { return e.term },
 		Decode: func(r store.Entry) (*directory.Entry, error) {
 			if string(r.Value) == "unavailable" {
@@ -51,7 +51,7 @@ func newEngine(t *testing.T) *engine {
 	return e
 }
 
-func (e *engine) Record(_ context.Context, key string) ([]byte, error) {
+func (e *fakeRecords) Record(_ context.Context, key string) ([]byte, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.values[key] == "" {
@@ -60,7 +60,7 @@ func (e *engine) Record(_ context.Context, key string) ([]byte, error) {
 	return []byte(e.values[key]), e.failure
 }
 
-func (e *engine) Records(context.Context) iter.Seq2[store.Entry, error] {
+func (e *fakeRecords) Records(context.Context) iter.Seq2[store.Entry, error] {
 	return func(yield func(store.Entry, error) bool) {
 		e.mu.Lock()
 		defer e.mu.Unlock()
@@ -73,12 +73,12 @@ func (e *engine) Records(context.Context) iter.Seq2[store.Entry, error] {
 	}
 }
 
-func (e *engine) WriteRecords(_ context.Context, t store.Txn) error {
+func (e *fakeRecords) WriteRecords(_ context.Context, t store.Txn) error {
 	e.set(t.Puts[0].Key, string(t.Puts[0].Value))
 	return store.ErrInDoubt
 }
 
-func (e *engine) WatchRecords(ctx context.Context, changed func([]string)) error {
+func (e *fakeRecords) WatchRecords(ctx context.Context, changed func([]string)) error {
 	e.mu.Lock()
 	e.changed = changed
 	changed(nil)
@@ -96,7 +96,7 @@ func (e *engine) WatchRecords(ctx context.Context, changed func([]string)) error
 }
 
 // set simulates a write by another node. An empty subject deletes the record.
-func (e *engine) set(key, subject string) {
+func (e *fakeRecords) set(key, subject string) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.values[key] = subject
@@ -112,7 +112,7 @@ func subjects(s *directory.Snapshot) (all []string) {
 	return all
 }
 
-func (e *engine) lists(want string) *directory.Snapshot {
+func (e *fakeRecords) wantSnapshot(want string) *directory.Snapshot {
 	e.t.Helper()
 	s, err := e.Snapshot(e.t.Context())
 	if err != nil {
@@ -127,14 +127,14 @@ func (e *engine) lists(want string) *directory.Snapshot {
 func TestFollowerReadsOnlyChangedRecords(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		e := newEngine(t)
+		e := newFakeRecords(t)
 		go e.Run(t.Context())
 		synctest.Wait()
-		first := e.lists("[ana bob], 1 scans, 2 decoded")
+		first := e.wantSnapshot("[ana bob], 1 scans, 2 decoded")
 
 		e.set("1", "")
 		e.set("3", "eve")
-		e.lists("[bob eve], 1 scans, 3 decoded")
+		e.wantSnapshot("[bob eve], 1 scans, 3 decoded")
 		if got := subjects(first); !slices.Equal(got, []string{"ana", "bob"}) {
 			t.Errorf("an earlier snapshot changed to %v, want it to stay [ana bob]", got)
 		}
@@ -142,19 +142,19 @@ func TestFollowerReadsOnlyChangedRecords(t *testing.T) {
 		e.stopWatch <- struct{}{}
 		synctest.Wait()
 		e.set("2", "")
-		e.lists("[eve], 2 scans, 3 decoded")
+		e.wantSnapshot("[eve], 2 scans, 3 decoded")
 
 		e.set("3", "joe") // written before the next watch starts
 		time.Sleep(time.Minute)
 		synctest.Wait()
-		e.lists("[joe], 3 scans, 4 decoded")
+		e.wantSnapshot("[joe], 3 scans, 4 decoded")
 	})
 }
 
 func TestLeaderSeesAllWritesWithoutAWatch(t *testing.T) {
 	t.Parallel()
-	e := newEngine(t)
-	fails := func() {
+	e := newFakeRecords(t)
+	wantSnapshotError := func() {
 		t.Helper()
 		e.failure = fault.New(fault.Unavailable, "no answer")
 		if _, err := e.Snapshot(t.Context()); err == nil {
@@ -164,28 +164,28 @@ func TestLeaderSeesAllWritesWithoutAWatch(t *testing.T) {
 	}
 
 	e.term = 1
-	fails()
-	e.lists("[ana bob], 2 scans, 2 decoded")
+	wantSnapshotError()
+	e.wantSnapshot("[ana bob], 2 scans, 2 decoded")
 
 	_ = e.Mirror.Records().WriteRecords(t.Context(), store.Txn{Puts: []store.Entry{{Key: "2", Value: []byte("eve")}}})
-	fails()
-	e.lists("[ana eve], 2 scans, 3 decoded")
+	wantSnapshotError()
+	e.wantSnapshot("[ana eve], 2 scans, 3 decoded")
 
 	e.set("1", "joe") // written by the leader of term 2
 	e.term = 3
-	e.lists("[joe eve], 3 scans, 4 decoded")
+	e.wantSnapshot("[joe eve], 3 scans, 4 decoded")
 }
 
 func TestInterruptedScanKeepsItsWorkAndSeesLaterChanges(t *testing.T) {
 	t.Parallel()
-	e := newEngine(t)
+	e := newFakeRecords(t)
 	e.values = map[string]string{"1": "ana", "2": "bob", "4": "eve", "5": "joe", "6": "unavailable"}
 	if _, err := e.Snapshot(t.Context()); err == nil {
 		t.Fatal("Snapshot succeeded although the scan was interrupted, want an error")
 	}
 
 	e.values = map[string]string{"2": "bob", "3": "kim", "4": "lee"}
-	e.lists("[bob kim lee], 2 scans, 6 decoded")
+	e.wantSnapshot("[bob kim lee], 2 scans, 6 decoded")
 }
 
 func TestEntryKeepsEveryFieldOfAUser(t *testing.T) {
@@ -224,9 +224,9 @@ func TestFoldIgnoresLetterCase(t *testing.T) {
 	}
 }
 
-func TestDecodeReusesTheWorkOfScans(t *testing.T) {
+func TestDecodeAndScansShareDecodedEntries(t *testing.T) {
 	t.Parallel()
-	e := newEngine(t)
+	e := newFakeRecords(t)
 	decode := func(key, subject string) {
 		t.Helper()
 		got, err := e.Decode(t.Context(), store.Entry{Key: key, Value: []byte(subject)})
@@ -237,19 +237,19 @@ func TestDecodeReusesTheWorkOfScans(t *testing.T) {
 
 	decode("2", "outdated")
 	decode("3", "deleted")
-	e.lists("[ana bob], 1 scans, 4 decoded")
+	e.wantSnapshot("[ana bob], 1 scans, 4 decoded")
 
 	e.term = 1 // after a failover, unchanged records are not decoded again
 	decode("1", "ana")
 	decode("2", "bob")
-	e.lists("[ana bob], 2 scans, 4 decoded")
+	e.wantSnapshot("[ana bob], 2 scans, 4 decoded")
 
 	decode("1", "outdated")
 	_ = e.Mirror.Records().WriteRecords(t.Context(), store.Txn{Puts: []store.Entry{{Key: "2", Value: []byte("eve")}}})
-	e.lists("[ana eve], 2 scans, 6 decoded")
+	e.wantSnapshot("[ana eve], 2 scans, 6 decoded")
 }
 
-func TestSessionEntryKeepsTheNamesThatProvidersUse(t *testing.T) {
+func TestSessionEntryKeepsProviderSessionIdentifiers(t *testing.T) {
 	t.Parallel()
 	scratch := new(iapmeshv1.SignIn)
 	for _, want := range []*iapmeshv1.SignIn{

@@ -11,7 +11,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestIdentitiesMatchThoseOfTheRecords(t *testing.T) {
+func TestIdentitiesMatchIdentityOfEachRecord(t *testing.T) {
 	t.Parallel()
 	random := rand.New(rand.NewPCG(1, 2))
 	entries := make([]*directory.Entry, 200)

@@ -25,7 +25,7 @@ type machine struct {
 
 // measure starts a new watcher, lets it measure once and returns its warning. Every measurement therefore
 // follows a restart.
-func (m *machine) look(t *testing.T) string {
+func (m *machine) measure(t *testing.T) string {
 	w := diskspace.New(diskspace.Config{Dirs: []string{"missing", "data", "data/audit"}, File: m.file,
 		Now: func() time.Time { return m.now }, Logger: slog.New(slog.DiscardHandler),
 		Space: func(dir string) (free, total uint64, err error) {
@@ -46,26 +46,26 @@ func (m *machine) look(t *testing.T) string {
 }
 
 // growth is a period of count hours, in each of which disk usage grows by the given number of GiB.
-type hours struct {
-	count int
-	by    float64
+type growth struct {
+	count      int
+	gibPerHour float64
 }
 
-func TestWhenADiskWillBeFull(t *testing.T) {
+func TestDiskFullForecast(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		free  float64 // initial free space in GiB
-		story []hours
-		want  string
+		free    float64 // initial free space in GiB
+		history []growth
+		want    string
 	}{
-		"idle":                {free: 100, story: []hours{{6, 0}}},
-		"full in five days":   {126, []hours{{6, 1}}, "data/audit will be full in about 5 days: 120.0 GiB of 1000.0 GiB are free, and usage grows by 24.0 GiB a day"},
-		"full in eight days":  {free: 198, story: []hours{{6, 1}}},
-		"too early to say":    {free: 100, story: []hours{{3, 1}}},
-		"one burst":           {free: 500, story: []hours{{3, 0}, {2, 200}, {1, 0}}},
-		"a burst and a trend": {526, []hours{{3, 1}, {1, 401}, {2, 1}}, "in about 5 days"},
-		"a quiet night":       {45, []hours{{8, 1}, {8, 0}}, "in about 3 days"},
-		"room was made":       {free: 126, story: []hours{{6, 1}, {1, -500}}},
+		"idle":                {free: 100, history: []growth{{6, 0}}},
+		"full in five days":   {126, []growth{{6, 1}}, "data/audit will be full in about 5 days: 120.0 GiB of 1000.0 GiB are free, and usage grows by 24.0 GiB a day"},
+		"full in eight days":  {free: 198, history: []growth{{6, 1}}},
+		"too early to say":    {free: 100, history: []growth{{3, 1}}},
+		"one burst":           {free: 500, history: []growth{{3, 0}, {2, 200}, {1, 0}}},
+		"a burst and a trend": {526, []growth{{3, 1}, {1, 401}, {2, 1}}, "in about 5 days"},
+		"a quiet night":       {45, []growth{{8, 1}, {8, 0}}, "in about 3 days"},
+		"room was made":       {free: 126, history: []growth{{6, 1}, {1, -500}}},
 		"nearly full":         {5, nil, "data/audit is nearly full: 5.0 GiB of 1000.0 GiB are free"},
 		"much of a little":    {free: 40},
 	} {
@@ -73,11 +73,11 @@ func TestWhenADiskWillBeFull(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				m := &machine{file: filepath.Join(t.TempDir(), "space.json"), now: time.Now(), free: tc.free}
-				got := m.look(t)
-				for _, h := range tc.story {
+				got := m.measure(t)
+				for _, h := range tc.history {
 					for range h.count {
-						m.now, m.free = m.now.Add(time.Hour), m.free-h.by
-						got = m.look(t)
+						m.now, m.free = m.now.Add(time.Hour), m.free-h.gibPerHour
+						got = m.measure(t)
 					}
 				}
 				if !strings.Contains(got, tc.want) || (got == "") != (tc.want == "") {
@@ -88,7 +88,7 @@ func TestWhenADiskWillBeFull(t *testing.T) {
 	}
 }
 
-func TestADamagedFileAndAClockThatGoesBackBeginAnew(t *testing.T) {
+func TestForecastRestartsAfterDamagedFileOrClockRollback(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		m := &machine{file: filepath.Join(t.TempDir(), "space.json"), now: time.Now(), free: 100}
@@ -96,12 +96,12 @@ func TestADamagedFileAndAClockThatGoesBackBeginAnew(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		m.look(t)
+		m.measure(t)
 		m.now = m.now.Add(-30 * 24 * time.Hour)
 		got := ""
 		for range 6 {
 			m.now, m.free = m.now.Add(time.Hour), m.free-1
-			got = m.look(t)
+			got = m.measure(t)
 		}
 
 		if !strings.Contains(got, "in about 3 days") {

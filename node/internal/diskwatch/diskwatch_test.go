@@ -27,7 +27,7 @@ func run(t *testing.T, w *diskwatch.Watch) (stop func()) {
 	}
 }
 
-func TestWhichWritesAreTrouble(t *testing.T) {
+func TestSlowOrHangingWritesAreReportedAsStall(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		each    time.Duration // how long each write takes
@@ -81,7 +81,7 @@ func TestWhichWritesAreTrouble(t *testing.T) {
 	}
 }
 
-func TestAnAnnouncedWriteCountsThoughOthersReturn(t *testing.T) {
+func TestHangingRegisteredWriteIsReportedWhileProbesSucceed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := &diskwatch.Watch{Logger: slog.New(slog.DiscardHandler)}

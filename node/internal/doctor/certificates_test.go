@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 )
 
-func TestCertificates(t *testing.T) {
+func TestHostCertificateChainChecks(t *testing.T) {
 	t.Parallel()
 	const day = 24 * time.Hour
 	now := time.Now()
@@ -66,7 +66,7 @@ func TestCertificates(t *testing.T) {
 		}
 
 		hosts := doctor.Hosts{NodeID: "px", Users: oneFile{c}}
-		got := lines(t, hosts.Check(newTestMesh(t, []string{"*.wild.test"}, "eu/px").view, now, roots))
+		got := formatChecks(t, hosts.Check(newTestMesh(t, []string{"*.wild.test"}, "eu/px").view, now, roots))
 		if len(got) != 1 || !strings.HasPrefix(got[0], tc.result) || !strings.Contains(got[0], tc.says) {
 			t.Errorf("%s: checks = %q, want one %v that contains %q", name, got, tc.result, tc.says)
 		}

@@ -42,10 +42,10 @@ func TestClientAddress(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T) {
 				w := newTestMesh(t, []string{"app.test"}, "eu/px")
-				w.wire(tc.dns, map[string]port{tc.dns + ":443": server(t, true, 200, meshAnswer(tc.seen))})
+				w.simulateNetwork(tc.dns, map[string]port{tc.dns + ":443": server(t, true, 200, meshAnswer(tc.seen))})
 				w.nodes["px"].Key = ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 
-				has(t, w.diagnose(), fmt.Sprintf("%s dns client address through %s:443 [eu/px] %s", tc.result,
+				wantChecks(t, w.diagnose(), fmt.Sprintf("%s dns client address through %s:443 [eu/px] %s", tc.result,
 					tc.dns, tc.says))
 			})
 		})
@@ -68,12 +68,12 @@ func TestPlainHTTP(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T) {
 				w := newTestMesh(t, []string{"app.test"}, "eu/px")
-				w.wire(dns, map[string]port{dns + ":443": server(t, true, 200, meshAnswer("")), dns + ":80": tc.port80})
+				w.simulateNetwork(dns, map[string]port{dns + ":443": server(t, true, 200, meshAnswer("")), dns + ":80": tc.port80})
 				w.view.Config.Settings.HSTS = resource.Duration(tc.hsts)
 
 				got := w.diagnose()
 				if tc.result != "" {
-					has(t, got, tc.result+object)
+					wantChecks(t, got, tc.result+object)
 				} else if all := strings.Join(got, "\n"); strings.Contains(all, object) {
 					t.Errorf("want no check of port 80 when HSTS is set, got:\n%s", all)
 				}
@@ -86,13 +86,13 @@ func TestConsoleNeedsAListener(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		w.view.Config.Settings.Console.Hosts = []string{"console.test"}
-		has(t, w.diagnose(), "FINDING nodes the console [] Settings has console.hosts (console.test), but no")
+		wantChecks(t, w.diagnose(), "FINDING nodes the console [] Settings has console.hosts (console.test), but no")
 
 		w.nodes["ctl"].Hosts.Console = oneFile{}
-		has(t, w.diagnose(), "OK nodes the console")
+		wantChecks(t, w.diagnose(), "OK nodes the console")
 
 		w.nodes["ctl"] = nil // the node runs an older release
-		has(t, w.diagnose(), "NOT_CHECKED nodes the console")
+		wantChecks(t, w.diagnose(), "NOT_CHECKED nodes the console")
 	})
 }
 
@@ -103,7 +103,7 @@ func TestConsoleAddressThatRefusesConnections(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T) {
 				w := newTestMesh(t, []string{"app.test"}, "eu/px")
-				w.wire(dns, map[string]port{dns + ":443": server(t, true, 200, meshAnswer("")), dns + ":8443": console})
+				w.simulateNetwork(dns, map[string]port{dns + ":443": server(t, true, 200, meshAnswer("")), dns + ":8443": console})
 				w.view.Config.Settings.Console.Hosts = []string{"console.test"}
 
 				got := strings.Join(w.diagnose(), "\n")
@@ -121,6 +121,6 @@ func TestSelfCheckNeedsNoLeader(t *testing.T) {
 		w.nodes["px"].SelfCheck = func() []*iapmeshv1.Warning {
 			return []*iapmeshv1.Warning{{Kind: iapmeshv1.WarningKind_WARNING_KIND_RESTART, Subject: "px", Text: "no key"}}
 		}
-		has(t, w.diagnose(), "FINDING warnings node px [eu/px] no key")
+		wantChecks(t, w.diagnose(), "FINDING warnings node px [eu/px] no key")
 	})
 }

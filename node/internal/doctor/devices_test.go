@@ -51,16 +51,16 @@ func TestProxiesTryTheDeviceURL(t *testing.T) {
 			check := func() []string {
 				resp, err := w.nodes["px"].CheckNetwork(t.Context(), &iapmeshv1.CheckNetworkRequest{})
 				must.Do(t, err)
-				return lines(t, resp.Checks)
+				return formatChecks(t, resp.Checks)
 			}
 
 			want := tc.result + " dns device_url https://" + tc.host + " [] " + tc.cause
-			if count(check(), want) > 0 {
+			if countWithPrefix(check(), want) > 0 {
 				t.Error("the device URL was checked without a DeviceAuthority, want no check")
 			}
 
 			w.view.Config.DeviceCAs = make([]resource.DeviceCA, 1)
-			has(t, check(), want)
+			wantChecks(t, check(), want)
 		})
 	}
 }

@@ -26,7 +26,7 @@ func inBubble(t *testing.T, test func(*testing.T)) {
 	synctest.Test(t, test)
 }
 
-func TestEachRegionLooksUpTheHostsItself(t *testing.T) {
+func TestEachRegionResolvesHostsItself(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test", "slow.test", "*.wild.test"}, "eu/px-1", "us/px-2")
 		w.nodes["px-2"].LookupHost = func(ctx context.Context, host string) ([]string, error) {
@@ -36,7 +36,7 @@ func TestEachRegionLooksUpTheHostsItself(t *testing.T) {
 			}
 			return nil, &net.DNSError{IsNotFound: true}
 		}
-		has(t, w.diagnose(), "OK dns host app.test [eu/px-1] it resolves to 192.0.2.1",
+		wantChecks(t, w.diagnose(), "OK dns host app.test [eu/px-1] it resolves to 192.0.2.1",
 			"FINDING dns host app.test [us/px-2] the name does not resolve", "FINDING dns host slow.test [us/px-2] DNS did not respond",
 			"NOT_CHECKED dns host *.wild.test [us/px-2]", "OK dns host auth.localhost [eu/px-1 us/px-2]")
 	})
@@ -47,25 +47,25 @@ func TestOldAndSilentNodesAreNotChecked(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "us/old", "ap/silent", "eu/older", "eu/px")
 		w.nodes["old"], w.nodes["older"], w.hanging = nil, nil, "silent"
 		got := w.diagnose()
-		has(t, got, "NOT_CHECKED certificates node old [] it runs a release without", "NOT_CHECKED upstreams region us",
+		wantChecks(t, got, "NOT_CHECKED certificates node old [] it runs a release without", "NOT_CHECKED upstreams region us",
 			"NOT_CHECKED clocks node silent [] its checks timed out", "NOT_CHECKED dns region ap",
 			"NOT_CHECKED identity providers region ap", "OK dns host app.test [eu/px]")
-		if n := count(got, "NOT_CHECKED dns region eu") + count(got, "OK nodes node old"); n > 0 {
+		if n := countWithPrefix(got, "NOT_CHECKED dns region eu") + countWithPrefix(got, "OK nodes node old"); n > 0 {
 			t.Errorf("want the DNS of region eu checked, and no OK result for the old node, got:\n%s", strings.Join(got, "\n"))
 		}
 	})
 }
 
-func TestANodeThatRefusesConnectionsIsAFinding(t *testing.T) {
+func TestNodeThatRefusesConnectionsIsFinding(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "us/stopped", "ap/silent")
 		w.stopped, w.hanging = "stopped", "silent"
-		has(t, w.diagnose(), "FINDING nodes node stopped", "NOT_CHECKED certificates node stopped",
+		wantChecks(t, w.diagnose(), "FINDING nodes node stopped", "NOT_CHECKED certificates node stopped",
 			"NOT_CHECKED nodes node silent")
 	})
 }
 
-func TestTheHostsOfTheConsoleAreLookedUpWhicheverNodeHasIt(t *testing.T) {
+func TestConsoleHostsAreResolvedByControlNode(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		w.view.Config.Settings.Console.Hosts = []string{"console.test"}
@@ -75,20 +75,20 @@ func TestTheHostsOfTheConsoleAreLookedUpWhicheverNodeHasIt(t *testing.T) {
 			<-time.After(time.Second)
 			return nil
 		}
-		has(t, w.diagnose(), "OK dns host console.test [eu/ctl]")
+		wantChecks(t, w.diagnose(), "OK dns host console.test [eu/ctl]")
 	})
 }
 
-func TestAnUpstreamThatRefusesTheRequestIsNotOK(t *testing.T) {
+func TestUpstreamReturning400IsNotChecked(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		// An HTTPS server responds to plain HTTP with status 400.
 		w.nodes["px"].Targets = targets(1, 1, func(context.Context) (int, error) { return 400, nil })
-		has(t, w.diagnose(), "NOT_CHECKED upstreams upstream http://app-0")
+		wantChecks(t, w.diagnose(), "NOT_CHECKED upstreams upstream http://app-0")
 	})
 }
 
-func TestWhatNodesKnowOfThemselves(t *testing.T) {
+func TestNodeChecksReportClockReadinessAndAggregatorProblems(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/early", "us/late", "ap/right")
 		w.nodes["early"].Now = func() time.Time { return time.Now().Add(20 * time.Second) }
@@ -97,13 +97,13 @@ func TestWhatNodesKnowOfThemselves(t *testing.T) {
 		w.nodes["ctl"].StoreTrouble = func() string { return "disk full" }
 		w.nodes["right"].DialAggregator = func(context.Context, *keyring.Node) error { return net.ErrClosed }
 
-		has(t, w.diagnose(), "FINDING clocks node early [] its clock differs from the clock on ctl by 20s",
+		wantChecks(t, w.diagnose(), "FINDING clocks node early [] its clock differs from the clock on ctl by 20s",
 			"FINDING clocks node late", "OK clocks node right", "FINDING nodes node late [us/late] it is not ready: no keys",
 			"FINDING aggregators node ctl [eu/ctl] disk full", "FINDING aggregators node ctl [ap/right] cannot connect to it")
 	})
 }
 
-func TestWhatTheStateShows(t *testing.T) {
+func TestStateChecksReportExpiryAndMissingComponents(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		const day = 24 * time.Hour
 		w, now := newTestMesh(t, nil, "eu/px"), time.Now()
@@ -118,7 +118,7 @@ func TestWhatTheStateShows(t *testing.T) {
 			"b": {Name: "bob", ExpiresAt: now.Add(30 * day)}}
 		k.Nodes["px"].CertExpiresAt, k.Nodes["ctl"].Roles = now.Add(time.Hour), []keyring.Role{keyring.RoleControl}
 
-		has(t, w.diagnose(), "FINDING keys key old", "OK keys key new", "OK keys key bootstrap",
+		wantChecks(t, w.diagnose(), "FINDING keys key old", "OK keys key new", "OK keys key bootstrap",
 			"FINDING profiles profile of ana", "OK profiles profile of bob", "FINDING keys certificate of node px",
 			"FINDING aggregators the mesh [] it has no aggregator", "FINDING upstreams the mesh [] it has no route")
 	})
@@ -134,7 +134,7 @@ func targets(routes, urls int, try func(context.Context) (int, error)) func() []
 	return func() []*proxy.Target { return out }
 }
 
-func TestAThousandHangingServersEndInTime(t *testing.T) {
+func TestDiagnoseFinishesDespiteThousandHangingServers(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		var hosts []string
 		for i := range 1000 {
@@ -160,7 +160,7 @@ func TestAThousandHangingServersEndInTime(t *testing.T) {
 		}
 
 		for _, area := range []string{" upstreams upstream", " dns host app"} {
-			if found, left := count(got, "FINDING"+area), count(got, "NOT_CHECKED"+area); found == 0 || left == 0 ||
+			if found, left := countWithPrefix(got, "FINDING"+area), countWithPrefix(got, "NOT_CHECKED"+area); found == 0 || left == 0 ||
 				found+left != 1000 {
 				t.Errorf("%s: %d findings and %d not checked, want some of each and 1000 in total", area, found, left)
 			}
@@ -168,7 +168,7 @@ func TestAThousandHangingServersEndInTime(t *testing.T) {
 	})
 }
 
-func TestCallersCannotFloodAServer(t *testing.T) {
+func TestRepeatedChecksCannotFloodUpstream(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		var tries, open, most atomic.Int64
@@ -188,7 +188,7 @@ func TestCallersCannotFloodAServer(t *testing.T) {
 			callers.Go(func() { // call in a loop, as a compromised control node could
 				for time.Since(began) < 10*time.Second {
 					if resp, err := w.nodes["px"].CheckNetwork(t.Context(), nil); err != nil ||
-						count(lines(t, resp.Checks), "OK upstreams") != 10 {
+						countWithPrefix(formatChecks(t, resp.Checks), "OK upstreams") != 10 {
 						t.Errorf("CheckNetwork = %v, %v; want 10 OK upstream checks", resp, err)
 						return
 					}
@@ -204,7 +204,7 @@ func TestCallersCannotFloodAServer(t *testing.T) {
 	})
 }
 
-func TestOnlyControlNodesMayAskANode(t *testing.T) {
+func TestOnlyControlNodesMayRequestChecks(t *testing.T) {
 	t.Parallel()
 	n := newTestMesh(t, nil, "eu/px", "eu/stolen").nodes["px"]
 	n.Caller = func(context.Context) (string, error) { return "stolen", nil }
@@ -215,7 +215,7 @@ func TestOnlyControlNodesMayAskANode(t *testing.T) {
 	}
 }
 
-func TestAPrivateNodeNeedsNoCertificateAndNoIdentityProvider(t *testing.T) {
+func TestPrivateNodeSkipsCertificateAndProviderChecks(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "plant/plant-1")
 		w.view.Keyring.Nodes["plant-1"].Private = true
@@ -228,7 +228,7 @@ func TestAPrivateNodeNeedsNoCertificateAndNoIdentityProvider(t *testing.T) {
 		network, err := n.CheckNetwork(t.Context(), nil)
 		must.Do(t, err)
 
-		for _, line := range lines(t, append(own.Checks, network.Checks...)) {
+		for _, line := range formatChecks(t, append(own.Checks, network.Checks...)) {
 			if !strings.HasPrefix(line, "OK") || strings.Contains(line, "app.test") {
 				t.Errorf("check %q, want only OK results that do not involve app.test", line)
 			}
@@ -252,7 +252,7 @@ func TestChecksListAllTheirObjects(t *testing.T) {
 		for _, c := range resp.GetChecks() {
 			got = append(got, fmt.Sprintln(c.Code, c.Objects, c.Incomplete))
 		}
-		has(t, got, "upstream_health [route/a route/b route/c route/far route/px upstream/tcp://x:1] false",
+		wantChecks(t, got, "upstream_health [route/a route/b route/c route/far route/px upstream/tcp://x:1] false",
 			"host_certificate [host/a.test host/auth.localhost host/b.test host/c.test host/d.test host/e.test] false",
 			"dns [host/e.test]", "node_ready [node/far]")
 	})

@@ -19,16 +19,16 @@ import (
 )
 
 // certFiles holds a self-signed certificate for each host name.
-type files map[string]*tls.Certificate
+type certFiles map[string]*tls.Certificate
 
 // newCertFiles creates a 90-day certificate for each name, with the given number of days left. The returned
 // pool trusts all of them.
-func newFiles(t *testing.T, days map[string]int) (files, *x509.CertPool) {
+func newCertFiles(t *testing.T, days map[string]int) (certFiles, *x509.CertPool) {
 	t.Helper()
 	public, key, err := ed25519.GenerateKey(nil)
 	must.Do(t, err)
 
-	out, roots := files{}, x509.NewCertPool()
+	out, roots := certFiles{}, x509.NewCertPool()
 	for name, left := range days {
 		c := &x509.Certificate{DNSNames: []string{name}, NotBefore: time.Now().AddDate(0, 0, left-90),
 			NotAfter: time.Now().AddDate(0, 0, left)}
@@ -42,9 +42,9 @@ func newFiles(t *testing.T, days map[string]int) (files, *x509.CertPool) {
 	return out, roots
 }
 
-func (f files) Names() []string { return slices.Sorted(maps.Keys(f)) }
+func (f certFiles) Names() []string { return slices.Sorted(maps.Keys(f)) }
 
-func (f files) Shown(name string) (*tls.Certificate, string) {
+func (f certFiles) Shown(name string) (*tls.Certificate, string) {
 	if _, domain, _ := strings.Cut(name, "."); f[name] == nil {
 		name = "*." + domain
 	}
@@ -54,11 +54,11 @@ func (f files) Shown(name string) (*tls.Certificate, string) {
 func TestEachCertificateOfAWildcardHostIsChecked(t *testing.T) {
 	t.Parallel()
 	view := newTestMesh(t, []string{"*.wild.test", "*.some.test"}, "eu/px").view
-	users, roots := newFiles(t, map[string]int{"auth.localhost": 90, "*.wild.test": 3, "a.wild.test": 90,
+	users, roots := newCertFiles(t, map[string]int{"auth.localhost": 90, "*.wild.test": 3, "a.wild.test": 90,
 		"a.some.test": 90, "b.some.test": 3})
 	hosts := doctor.Hosts{NodeID: "px", Users: users}
 
-	has(t, lines(t, hosts.Check(view, time.Now(), roots)), "FINDING certificates host *.wild.test",
+	wantChecks(t, formatChecks(t, hosts.Check(view, time.Now(), roots)), "FINDING certificates host *.wild.test",
 		"OK certificates host a.wild.test", "NOT_CHECKED certificates host *.some.test",
 		"OK certificates host a.some.test", "FINDING certificates host b.some.test")
 	if got := hosts.Failing(view, time.Now()); len(got) != 2 || !got[0].Expires || !got[1].Expires {
@@ -66,7 +66,7 @@ func TestEachCertificateOfAWildcardHostIsChecked(t *testing.T) {
 	}
 }
 
-func TestNoticeScalesWithTheLifetimeOfACertificateFile(t *testing.T) {
+func TestExpiryWarningScalesWithCertificateLifetime(t *testing.T) {
 	t.Parallel()
 	const day = 24 * time.Hour
 	view := newTestMesh(t, []string{"a.test"}, "eu/px").view
@@ -80,7 +80,7 @@ func TestNoticeScalesWithTheLifetimeOfACertificateFile(t *testing.T) {
 		"a year, 15 days left":  {365 * day, 15 * day, 0},
 		"a year, 13 days left":  {365 * day, 13 * day, 1},
 	} {
-		users, roots := newFiles(t, map[string]int{"auth.localhost": 90, "a.test": 90})
+		users, roots := newCertFiles(t, map[string]int{"auth.localhost": 90, "a.test": 90})
 		now, leaf := time.Now(), users["a.test"].Leaf
 		leaf.NotBefore, leaf.NotAfter = now.Add(tc.left-tc.lifetime), now.Add(tc.left)
 		hosts := doctor.Hosts{NodeID: "px", Users: users}
@@ -88,33 +88,33 @@ func TestNoticeScalesWithTheLifetimeOfACertificateFile(t *testing.T) {
 		if got := hosts.Failing(view, now); len(got) != tc.warnings {
 			t.Errorf("%s: got the warnings %v, want %d", name, got, tc.warnings)
 		}
-		checks := strings.Join(lines(t, hosts.Check(view, now, roots)), "\n")
+		checks := strings.Join(formatChecks(t, hosts.Check(view, now, roots)), "\n")
 		if strings.Count(checks, "FINDING") != tc.warnings {
 			t.Errorf("%s: want %d findings in:\n%s", name, tc.warnings, checks)
 		}
 	}
 }
 
-func TestARouteThatRedirectsNeedsACertificate(t *testing.T) {
+func TestRedirectRouteNeedsCertificate(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"old.test"}, "eu/px")
 		r := w.view.Config.Route("r0")
 		r.Upstreams, r.Redirect = []resource.Upstream{}, "https://new.test/"
-		w.nodes["px"].Hosts.Users, _ = newFiles(t, map[string]int{"auth.localhost": 90})
+		w.nodes["px"].Hosts.Users, _ = newCertFiles(t, map[string]int{"auth.localhost": 90})
 
 		got := w.diagnose()
-		has(t, got, "FINDING certificates host old.test")
+		wantChecks(t, got, "FINDING certificates host old.test")
 		if all := strings.Join(got, "\n"); strings.Contains(all, "ingress") {
 			t.Errorf("a check treats the redirect route as being behind an ingress:\n%s", all)
 		}
 	})
 }
 
-func TestAConsoleNeedsNoCertificateForTheNamesOfOtherNodes(t *testing.T) {
+func TestConsoleNeedsNoCertificateForOtherNodesHosts(t *testing.T) {
 	t.Parallel()
 	view := newTestMesh(t, nil, "us/other").view
 	view.Config.Settings.Console.Hosts = []string{"eu.console.test", "us.console.test"}
-	console, roots := newFiles(t, map[string]int{"eu.console.test": 90})
+	console, roots := newCertFiles(t, map[string]int{"eu.console.test": 90})
 	hosts := doctor.Hosts{NodeID: "ctl", Console: console}
 	if got := hosts.Failing(view, time.Now()); len(got) != 1 {
 		t.Errorf("Failing on the only control node = %v, want one warning", got)
@@ -124,30 +124,30 @@ func TestAConsoleNeedsNoCertificateForTheNamesOfOtherNodes(t *testing.T) {
 	if got := hosts.Failing(view, time.Now()); len(got) != 0 {
 		t.Errorf("Failing on one of two control nodes = %v, want no warning", got)
 	}
-	has(t, lines(t, hosts.Check(view, time.Now(), roots)), "OK certificates host eu.console.test",
+	wantChecks(t, formatChecks(t, hosts.Check(view, time.Now(), roots)), "OK certificates host eu.console.test",
 		"NOT_CHECKED certificates host us.console.test")
 
-	hosts.Console = files{}
+	hosts.Console = certFiles{}
 	if got := hosts.Failing(view, time.Now()); len(got) != 1 {
 		t.Errorf("Failing without any certificate = %v, want one warning", got)
 	}
 }
 
-func TestBehindALoadBalancerOnlyAnEndIsCertain(t *testing.T) {
+func TestBehindLoadBalancerOnlyExpiryIsFinding(t *testing.T) {
 	t.Parallel()
 	view := newTestMesh(t, []string{"ends.test"}, "eu/px").view
 	view.Config.Settings.TrustedProxies = []string{"192.0.2.0/24"}
-	users, trusted := newFiles(t, map[string]int{"auth.localhost": 90, "ends.test": 3})
+	users, trusted := newCertFiles(t, map[string]int{"auth.localhost": 90, "ends.test": 3})
 	hosts := doctor.Hosts{NodeID: "px", Users: users}
 	for _, roots := range []*x509.CertPool{trusted, x509.NewCertPool()} {
-		has(t, lines(t, hosts.Check(view, time.Now(), roots)), "NOT_CHECKED certificates host auth.localhost",
+		wantChecks(t, formatChecks(t, hosts.Check(view, time.Now(), roots)), "NOT_CHECKED certificates host auth.localhost",
 			"FINDING certificates host ends.test")
 	}
 }
 
 // Failing runs for every node report, so it must be cheap. The test is not parallel, because it counts the
 // allocations of the whole process.
-func TestACertificateOfManyHostsIsReadOnce(t *testing.T) {
+func TestCertificateWithManyHostsIsProcessedOnce(t *testing.T) {
 	var names []string
 	for i := range 200 {
 		names = append(names, "h"+strconv.Itoa(i)+".test")
@@ -167,10 +167,10 @@ func TestACertificateOfManyHostsIsReadOnce(t *testing.T) {
 }
 
 // acmeCerts holds certificates from ACME, which have no file name.
-type issued struct{ files }
+type acmeCerts struct{ certFiles }
 
-func (i issued) Shown(name string) (*tls.Certificate, string) {
-	c, _ := i.files.Shown(name)
+func (i acmeCerts) Shown(name string) (*tls.Certificate, string) {
+	c, _ := i.certFiles.Shown(name)
 	return c, ""
 }
 
@@ -178,16 +178,16 @@ func TestProxiesWithConsoleCertificateAreNamed(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, nil, "eu/file", "eu/acme", "eu/other")
 		w.view.Config.Settings.Console.Hosts = []string{"console.admin.test"}
-		wildcard, _ := newFiles(t, map[string]int{"*.admin.test": 90})
-		exact, _ := newFiles(t, map[string]int{"console.admin.test": 90})
-		parent, _ := newFiles(t, map[string]int{"*.test": 90})
+		wildcard, _ := newCertFiles(t, map[string]int{"*.admin.test": 90})
+		exact, _ := newCertFiles(t, map[string]int{"console.admin.test": 90})
+		parent, _ := newCertFiles(t, map[string]int{"*.test": 90})
 		w.nodes["ctl"].Hosts.Proxy = wildcard
 		w.nodes["file"].Hosts.Proxy = wildcard
-		w.nodes["acme"].Hosts.Proxy = issued{exact}
+		w.nodes["acme"].Hosts.Proxy = acmeCerts{exact}
 		w.nodes["other"].Hosts.Proxy = oneFile{parent["*.test"]}
 
 		got := slices.DeleteFunc(w.diagnose(), func(line string) bool { return !strings.Contains(line, "certificates node") })
-		has(t, got, "NOT_CHECKED certificates node file", "NOT_CHECKED certificates node acme")
+		wantChecks(t, got, "NOT_CHECKED certificates node file", "NOT_CHECKED certificates node acme")
 		if len(got) != 2 {
 			t.Errorf("certificate checks = %q, want only those for the nodes file and acme", got)
 		}

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestControlNodesTryTheIssuersOfKeys(t *testing.T) {
+func TestControlNodesCheckTokenIssuersOfKeys(t *testing.T) {
 	t.Parallel()
 	w, up, down := newTestMesh(t, nil, "eu/px"), platformtest.Start(t), platformtest.Start(t)
 	down.Down.Store(true)

@@ -17,7 +17,7 @@ func logins(logIn func(caller string) map[string]error) func() []*proxy.Target {
 	}
 }
 
-func TestEachAccountHasItsResult(t *testing.T) {
+func TestLoginCheckReportsEachAccount(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		w.mesh.Caller = func(context.Context) string { return "admin/ana" }
@@ -27,12 +27,12 @@ func TestEachAccountHasItsResult(t *testing.T) {
 		})
 
 		const build = " upstreams upstream ssh://build of route build [eu/px] "
-		has(t, w.diagnose(), "OK"+build+"the mesh can log in as a", "OK"+build, "FINDING"+build+"refused for admin/ana",
+		wantChecks(t, w.diagnose(), "OK"+build+"the mesh can log in as a", "OK"+build, "FINDING"+build+"refused for admin/ana",
 			"NOT_CHECKED"+build+"who knows", "FINDING"+build+"it did not respond within 4s")
 	})
 }
 
-func TestEachRunLogsInFromTheSameProxy(t *testing.T) {
+func TestLoginCheckAlwaysUsesFirstAvailableProxy(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px-1", "eu/px-2")
 		for _, n := range []string{"px-1", "px-2"} {
@@ -44,8 +44,8 @@ func TestEachRunLogsInFromTheSameProxy(t *testing.T) {
 			return nil
 		}
 
-		has(t, w.diagnose(), from+"[eu/px-1]")
+		wantChecks(t, w.diagnose(), from+"[eu/px-1]")
 		w.hanging = "px-1"
-		has(t, w.diagnose(), from+"[eu/px-2]")
+		wantChecks(t, w.diagnose(), from+"[eu/px-2]")
 	})
 }

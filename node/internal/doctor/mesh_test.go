@@ -127,10 +127,10 @@ func (w *testMesh) diagnose() []string {
 	if err != nil {
 		w.t.Errorf("Diagnose failed: %v", err)
 	}
-	return lines(w.t, resp.GetChecks())
+	return formatChecks(w.t, resp.GetChecks())
 }
 
-func lines(t *testing.T, checks []*iapmeshv1.Check) (out []string) {
+func formatChecks(t *testing.T, checks []*iapmeshv1.Check) (out []string) {
 	t.Helper()
 	for _, c := range checks {
 		out = append(out, fmt.Sprintf("%s %s %s %v %s", strings.TrimPrefix(c.Result.String(), "CHECK_RESULT_"), c.Area,
@@ -142,15 +142,15 @@ func lines(t *testing.T, checks []*iapmeshv1.Check) (out []string) {
 	return out
 }
 
-func count(lines []string, prefix string) int {
+func countWithPrefix(lines []string, prefix string) int {
 	return len(slices.DeleteFunc(slices.Clone(lines), func(l string) bool { return !strings.HasPrefix(l, prefix) }))
 }
 
 // wantChecks checks that exactly one line starts with each prefix.
-func has(t *testing.T, lines []string, prefixes ...string) {
+func wantChecks(t *testing.T, lines []string, prefixes ...string) {
 	t.Helper()
 	for _, prefix := range prefixes {
-		if count(lines, prefix) != 1 {
+		if countWithPrefix(lines, prefix) != 1 {
 			t.Errorf("want exactly one check that starts with %q, got:\n%.5000s", prefix, strings.Join(lines, "\n"))
 		}
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestOnlyANodeThatUsersReachIsToBeTakenOutOfDNS(t *testing.T) {
+func TestRemedyMentionsDNSOnlyForPublicProxies(t *testing.T) {
 	for kind, edit := range map[string]func(*keyring.Node){
 		"public":   func(*keyring.Node) {},
 		"private":  func(n *keyring.Node) { n.Private = true },

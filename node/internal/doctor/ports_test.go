@@ -56,18 +56,18 @@ func server(t *testing.T, withTLS bool, status int, body string) port {
 }
 
 // addressedConn is a connection with the given local and remote addresses.
-type between struct {
+type addressedConn struct {
 	net.Conn
 	from, to net.Addr
 }
 
-func (b between) LocalAddr() net.Addr  { return b.from }
-func (b between) RemoteAddr() net.Addr { return b.to }
+func (b addressedConn) LocalAddr() net.Addr  { return b.from }
+func (b addressedConn) RemoteAddr() net.Addr { return b.to }
 
 // simulateNetwork gives the nodes the addresses 192.0.2.1 and up, and resolves every host to dns. Ports are
 // open unless ports says otherwise. A key of ports is an address, or "NODE to ADDRESS" for the connections
 // of one node.
-func (w *testMesh) wire(dns string, ports map[string]port) {
+func (w *testMesh) simulateNetwork(dns string, ports map[string]port) {
 	tcp := func(address string) net.Addr { return net.TCPAddrFromAddrPort(netip.MustParseAddrPort(address)) }
 	w.view.Config.Settings.SignInHost = "auth.test"
 	w.view.Keyring.SigningKeys = map[string]*keyring.SigningKey{"ours": {}}
@@ -77,22 +77,22 @@ func (w *testMesh) wire(dns string, ports map[string]port) {
 		n.Addresses = keyring.Addresses{Mesh: ip + ":7443", Gossip: ip + ":7946", Proxy: ip + ":443"}
 		w.nodes[n.ID].LookupHost = func(context.Context, string) ([]string, error) { return []string{dns}, nil }
 		w.nodes[n.ID].Dial = func(ctx context.Context, _, address string) (net.Conn, error) {
-			meet := open
+			connect := open
 			for _, name := range []string{address, n.Name + " to " + address} {
 				if ports[name] != nil {
-					meet = ports[name]
+					connect = ports[name]
 				}
 			}
-			conn, err := meet(ctx)
+			conn, err := connect(ctx)
 			if err != nil {
 				return nil, &net.OpError{Op: "dial", Addr: tcp(address), Err: err}
 			}
-			return between{conn, tcp(ip + ":50000"), tcp(address)}, nil
+			return addressedConn{conn, tcp(ip + ":50000"), tcp(address)}, nil
 		}
 	}
 }
 
-func TestThePortsAreTriedFromOtherNodes(t *testing.T) {
+func TestListenerPortsAreCheckedFromOtherNodes(t *testing.T) {
 	t.Parallel()
 	const users, gossip, balancer = "192.0.2.2:443", "192.0.2.2:7946", "198.51.100.1"
 	const of = " nodes HTTPS listener of node px "
@@ -122,10 +122,10 @@ func TestThePortsAreTriedFromOtherNodes(t *testing.T) {
 			inBubble(t, func(t *testing.T) {
 				w := newTestMesh(t, []string{"app.test"}, "eu/px", "us/far")
 				w.stopped = tc.stopped
-				w.wire(tc.dns, tc.ports)
+				w.simulateNetwork(tc.dns, tc.ports)
 				got := w.diagnose()
-				has(t, got, tc.want...)
-				if count(got, tc.never) > count(got, tc.never+" certificates") {
+				wantChecks(t, got, tc.want...)
+				if countWithPrefix(got, tc.never) > countWithPrefix(got, tc.never+" certificates") {
 					t.Errorf("want no check that starts with %q, got:\n%s", tc.never, strings.Join(got, "\n"))
 				}
 
@@ -139,14 +139,14 @@ func TestThePortsAreTriedFromOtherNodes(t *testing.T) {
 	}
 }
 
-func TestAClosedPortIsAWarningUntilItOpens(t *testing.T) {
+func TestClosedPortWarnsUntilItOpens(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const users = "192.0.2.2:443"
 		w := newTestMesh(t, []string{"app.test"}, "eu/px", "us/a", "us/b", "us/c", "us/d")
 		var repaired atomic.Bool
 		var tries atomic.Int64
-		w.wire("192.0.2.2", map[string]port{"px to " + users: open, users: func(ctx context.Context) (net.Conn, error) {
+		w.simulateNetwork("192.0.2.2", map[string]port{"px to " + users: open, users: func(ctx context.Context) (net.Conn, error) {
 			tries.Add(1)
 			if repaired.Load() {
 				return open(ctx)
@@ -174,12 +174,12 @@ func TestAClosedPortIsAWarningUntilItOpens(t *testing.T) {
 	})
 }
 
-func TestSilenceDoesNotOpenAPort(t *testing.T) {
+func TestClosedPortWarningStaysWhileNodeIsDown(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const users = "192.0.2.2:443"
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
-		w.wire("192.0.2.2", map[string]port{"px to " + users: open, users: dropped})
+		w.simulateNetwork("192.0.2.2", map[string]port{"px to " + users: open, users: dropped})
 		w.diagnose()
 
 		w.stopped = "px"
@@ -191,21 +191,21 @@ func TestSilenceDoesNotOpenAPort(t *testing.T) {
 	})
 }
 
-func TestANodeAloneCannotTryItsFirewall(t *testing.T) {
+func TestListenerIsNotCheckedWithoutSecondNode(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
-		w.wire("192.0.2.2", map[string]port{"192.0.2.2:443": server(t, true, 200, `{"keys": [{"kid": "ours"}]}`)})
+		w.simulateNetwork("192.0.2.2", map[string]port{"192.0.2.2:443": server(t, true, 200, `{"keys": [{"kid": "ours"}]}`)})
 		w.nodes["ctl"].Dial = nil
 		got := w.diagnose()
-		has(t, got, "NOT_CHECKED nodes HTTPS listener of node px [eu/px]", "OK dns connection to app.test, auth.test")
-		if count(got, "OK nodes HTTPS")+count(got, "NOT_CHECKED dns connection") > 0 {
+		wantChecks(t, got, "NOT_CHECKED nodes HTTPS listener of node px [eu/px]", "OK dns connection to app.test, auth.test")
+		if countWithPrefix(got, "OK nodes HTTPS")+countWithPrefix(got, "NOT_CHECKED dns connection") > 0 {
 			t.Errorf("want the HTTPS listener not reported as OK, and the DNS connection checked, got:\n%s",
 				strings.Join(got, "\n"))
 		}
 	})
 }
 
-func TestWhereDNSLeads(t *testing.T) {
+func TestDNSTargetCheckIdentifiesResponder(t *testing.T) {
 	t.Parallel()
 	const elsewhere, node = "198.51.100.1", "192.0.2.3"
 	answers := func(withTLS bool, status int, body string) func(*testing.T) port {
@@ -215,7 +215,7 @@ func TestWhereDNSLeads(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		dns     string
-		meets   func(*testing.T) port
+		target  func(*testing.T) port
 		trusted bool
 		result  string
 		says    string
@@ -234,41 +234,41 @@ func TestWhereDNSLeads(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T) {
 				w := newTestMesh(t, []string{"app.test"}, "eu/px", "us/far")
-				w.wire(tc.dns, map[string]port{"px to " + tc.dns + ":443": tc.meets(t)})
+				w.simulateNetwork(tc.dns, map[string]port{"px to " + tc.dns + ":443": tc.target(t)})
 				if tc.trusted {
 					w.view.Config.Settings.TrustedProxies = []string{"198.51.100.0/24"}
 				}
-				has(t, w.diagnose(), fmt.Sprintf("%s dns connection to app.test, auth.test [eu/px] DNS points to %s:443, %s",
+				wantChecks(t, w.diagnose(), fmt.Sprintf("%s dns connection to app.test, auth.test [eu/px] DNS points to %s:443, %s",
 					tc.result, tc.dns, tc.says))
 			})
 		})
 	}
 }
 
-func TestTheWarningsOfApplyAreFindings(t *testing.T) {
+func TestApplyWarningsAreReportedAsFindings(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		w.mesh.Review = func(context.Context, *state.View) (findings, unchecked []*iapmeshv1.Finding) {
 			return []*iapmeshv1.Finding{{Code: "odd", Text: "Route/r0: it is odd", Objects: []string{"route/r0"}},
 				{Code: "odd", Text: "all is odd"}}, []*iapmeshv1.Finding{{Text: "too many"}}
 		}
-		has(t, w.diagnose(), "FINDING warnings Route/r0 [] Route/r0: it is odd", "FINDING warnings the configuration",
+		wantChecks(t, w.diagnose(), "FINDING warnings Route/r0 [] Route/r0: it is odd", "FINDING warnings the configuration",
 			"NOT_CHECKED warnings the configuration")
 
 		w.mesh.Review = func(context.Context, *state.View) (findings, unchecked []*iapmeshv1.Finding) {
 			<-t.Context().Done()
 			return nil, nil
 		}
-		has(t, w.diagnose(), "NOT_CHECKED warnings the configuration [] timed out")
+		wantChecks(t, w.diagnose(), "NOT_CHECKED warnings the configuration [] timed out")
 	})
 }
 
-func TestAJoinKeyThatHasEndedIsAFinding(t *testing.T) {
+func TestExpiredJoinKeyIsFinding(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		w.view.Keyring.Nodes["px"].BoundKey = "k"
 		w.view.Keyring.Keys = map[string]*keyring.Key{"k": {ID: "k", Name: "fleet", State: keyring.KeyExpired,
 			NotBefore: time.Now().Add(-2 * time.Hour), ExpiresAt: time.Now().Add(-time.Hour)}}
-		has(t, w.diagnose(), "FINDING keys key fleet [] join key fleet (k) expired at")
+		wantChecks(t, w.diagnose(), "FINDING keys key fleet [] join key fleet (k) expired at")
 	})
 }

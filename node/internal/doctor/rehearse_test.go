@@ -14,7 +14,7 @@ func TestSlowRehearsalDoesNotHideOtherChecks(t *testing.T) {
 		}
 
 		checks := w.diagnose()
-		has(t, checks, "NOT_CHECKED nodes node px [eu/px] it is still trying to unseal")
-		has(t, checks, "OK nodes node px [eu/px] it is ready")
+		wantChecks(t, checks, "NOT_CHECKED nodes node px [eu/px] it is still trying to unseal")
+		wantChecks(t, checks, "OK nodes node px [eu/px] it is ready")
 	})
 }

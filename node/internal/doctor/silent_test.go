@@ -46,7 +46,7 @@ func withDeadProxies(t *testing.T, dead int, markedSilent bool) (checks []string
 func TestChecksDoNotGrowWithDeadProxies(t *testing.T) {
 	t.Parallel()
 	few, tried := withDeadProxies(t, health.MaxOfKind, true)
-	if tried != health.MaxOfKind || count(few, "FINDING nodes node dead-") != health.MaxOfKind {
+	if tried != health.MaxOfKind || countWithPrefix(few, "FINDING nodes node dead-") != health.MaxOfKind {
 		t.Errorf("with few dead proxies, %d were dialed, want all of them and a finding for each; checks: %q", tried, few)
 	}
 
@@ -55,7 +55,7 @@ func TestChecksDoNotGrowWithDeadProxies(t *testing.T) {
 		false: "FINDING nodes many nodes [] 30 proxies are not responding (dead-00, dead-01, dead-02 and 27 more), for example dead-00: connection refused",
 	} {
 		checks, tried := withDeadProxies(t, 30, marked)
-		has(t, checks, want, "OK clocks node px")
+		wantChecks(t, checks, want, "OK clocks node px")
 		for _, line := range checks {
 			if strings.Contains(line, "node dead-") && !strings.HasPrefix(line, "OK") {
 				t.Errorf("marked silent = %t: got the per-node check %s, want the dead proxies merged", marked, line)
@@ -85,9 +85,9 @@ func TestSlowProxiesAreNotReportedAsDown(t *testing.T) {
 	}
 
 	checks := w.diagnose()
-	has(t, checks, "NOT_CHECKED nodes many nodes [] the checks of 14 proxies timed out (slow-00,",
+	wantChecks(t, checks, "NOT_CHECKED nodes many nodes [] the checks of 14 proxies timed out (slow-00,",
 		"FINDING nodes node dead [] it is not responding")
-	if count(checks, "FINDING nodes many nodes") > 0 {
+	if countWithPrefix(checks, "FINDING nodes many nodes") > 0 {
 		t.Errorf("checks = %q, want slow proxies not reported as a finding", checks)
 	}
 }

@@ -32,7 +32,7 @@ func backlogOfOne(t *testing.T) (*drain.Listener, net.Conn) {
 	return l, client
 }
 
-func TestAConnectionInTheBacklogIsStillAccepted(t *testing.T) {
+func TestBacklogIsStillAcceptedAfterStopAccepting(t *testing.T) {
 	t.Parallel()
 	l, client := backlogOfOne(t)
 	drain.StopAccepting(l)
@@ -52,7 +52,7 @@ func TestAConnectionInTheBacklogIsStillAccepted(t *testing.T) {
 	}
 }
 
-func TestCloseEndsTheBacklog(t *testing.T) {
+func TestCloseDropsConnectionsInBacklog(t *testing.T) {
 	t.Parallel()
 	l, client := backlogOfOne(t)
 	drain.StopAccepting(l)

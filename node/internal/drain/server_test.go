@@ -16,13 +16,13 @@ import (
 )
 
 // pipeListener is an in-memory listener, which lets the fake time of a synctest bubble advance.
-type pipes struct {
+type pipeListener struct {
 	conns  chan net.Conn
 	closed chan struct{}
 	once   sync.Once
 }
 
-func (p *pipes) Accept() (net.Conn, error) {
+func (p *pipeListener) Accept() (net.Conn, error) {
 	select {
 	case c := <-p.conns:
 		return c, nil
@@ -31,12 +31,12 @@ func (p *pipes) Accept() (net.Conn, error) {
 	}
 }
 
-func (p *pipes) Close() error {
+func (p *pipeListener) Close() error {
 	p.once.Do(func() { close(p.closed) })
 	return nil
 }
 
-func (*pipes) Addr() net.Addr { return &net.UnixAddr{Name: "pipe"} }
+func (*pipeListener) Addr() net.Addr { return &net.UnixAddr{Name: "pipe"} }
 
 // get sends a request and reads the response. The server starts the response immediately and finishes it
 // after takes.
@@ -54,7 +54,7 @@ func get(c net.Conn, takes time.Duration) error {
 	return err
 }
 
-func TestHowLongAServerWaits(t *testing.T) {
+func TestDrainWaitsForRequestsAndIdleConnections(t *testing.T) {
 	t.Parallel()
 	const s = time.Second
 	// In each step, the client pauses and then sends a request with the given duration.
@@ -75,7 +75,7 @@ func TestHowLongAServerWaits(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				l := &pipes{conns: make(chan net.Conn), closed: make(chan struct{})}
+				l := &pipeListener{conns: make(chan net.Conn), closed: make(chan struct{})}
 				requests, cut := context.WithCancel(t.Context())
 				defer cut()
 				plain := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -126,7 +126,7 @@ func TestHowLongAServerWaits(t *testing.T) {
 func TestRunReturnsTheErrorOfItsListener(t *testing.T) {
 	t.Parallel()
 	broken := errors.New("broken")
-	server := drain.New(&http.Server{}, &pipes{closed: make(chan struct{})})
+	server := drain.New(&http.Server{}, &pipeListener{closed: make(chan struct{})})
 	if err := server.Run(t.Context(), func() error { return broken }, func() {}); !errors.Is(err, broken) {
 		t.Errorf("Run: got error %v, want %v", err, broken)
 	}

@@ -66,7 +66,7 @@ func watchFile(t *testing.T, use expiry.Use, forHost bool) func(string, time.Dur
 	}
 }
 
-func TestBundles(t *testing.T) {
+func TestCABundleExpiryWarnings(t *testing.T) {
 	t.Parallel()
 	var roots string
 	for i := range 20 {
@@ -96,7 +96,7 @@ func TestBundles(t *testing.T) {
 	}
 }
 
-func TestPresentedCertificates(t *testing.T) {
+func TestPresentedCertificateExpiryWarnings(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		use         expiry.Use
@@ -167,7 +167,7 @@ func samlProvider(attributes string, left time.Duration) string {
 			`Binding="urn:oasis:names:tc:SAML:2.0:bindings:HTTP-Redirect"/></IDPSSODescriptor></EntityDescriptor>`)
 }
 
-func TestSAMLMetadata(t *testing.T) {
+func TestSAMLMetadataExpiryWarnings(t *testing.T) {
 	t.Parallel()
 	until := func(left time.Duration) string {
 		return `validUntil="` + time.Now().Add(left).UTC().Format(time.RFC3339) + `"`
@@ -219,7 +219,7 @@ func TestApplyWarnsAboutChangedResources(t *testing.T) {
 	}
 }
 
-func TestIssuerCAOfProvisioningKey(t *testing.T) {
+func TestExpiringTokenIssuerCAWarnsForActiveKey(t *testing.T) {
 	t.Parallel()
 	token, later := &keyring.TokenRule{CA: cert("a", day)}, time.Now().Add(year)
 	v := viewOf(t, "", keyring.Contents{Keys: map[string]*keyring.Key{
@@ -237,7 +237,7 @@ func (p *plainSecrets) Open(s *keyring.Snapshot, group, name string) ([]byte, er
 	return s.Secrets[group+"/"+name].Ciphertext, nil
 }
 
-func TestCertificatesInSecrets(t *testing.T) {
+func TestCertificatesInUsedSecretsWarnOfExpiry(t *testing.T) {
 	t.Parallel()
 	contents := keyring.Contents{Secrets: map[string]*keyring.Secret{}, Nodes: map[string]*keyring.Node{
 		"px": {ID: "px", Region: "eu", State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleProxy}}}}

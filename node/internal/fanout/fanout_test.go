@@ -49,7 +49,7 @@ func TestSilentNodesDoNotDelayOthers(t *testing.T) {
 }
 
 // This test uses a real gRPC client, so that it fails if gRPC rewords its dial errors.
-func TestExplain(t *testing.T) {
+func TestExplainClassifiesCallFailures(t *testing.T) {
 	t.Parallel()
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()

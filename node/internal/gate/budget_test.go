@@ -35,7 +35,7 @@ func (sizedLog) Append(r *audit.Record) (spool.Ticket, error) {
 	return spool.Ticket{}, errors.New(r.Reason)
 }
 
-func TestEachUserHasOneBudget(t *testing.T) {
+func TestSpendBudgetIsSharedPerUser(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("mesh.yaml", []byte(`{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
 ---
@@ -91,7 +91,7 @@ func TestEachUserHasOneBudget(t *testing.T) {
 	})
 }
 
-func TestManyEventsDoNotFillTheMemoryOfTheSpool(t *testing.T) {
+func TestRecordWaitsForSyncAfter1024Events(t *testing.T) {
 	t.Parallel()
 	p, log := admitEvents(t, "", true, time.Millisecond) // the spool is not started, so nothing is synced
 	err := p.Record(slices.Repeat([]gate.Event{outputEvent(strings.Repeat("a", 100))}, 1500)...)

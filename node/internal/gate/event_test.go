@@ -102,7 +102,7 @@ func outputEvent(text string) gate.Event {
 	return gate.Event{Detail: map[string]string{audit.DetailEvent: audit.EventOutput}, Content: []byte(text)}
 }
 
-func TestTheOutcomeCountsWhatWasDone(t *testing.T) {
+func TestOutcomeCountsShellsCommandsAndStatements(t *testing.T) {
 	t.Parallel()
 	p, log := admitEvents(t, "", true, 2*time.Minute)
 	log.run()
@@ -121,7 +121,7 @@ func TestTheOutcomeCountsWhatWasDone(t *testing.T) {
 	}
 }
 
-func TestEvents(t *testing.T) {
+func TestEventRecordingFollowsAuditSettingsAndSpoolFullness(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		settings        string
@@ -164,7 +164,7 @@ func TestEvents(t *testing.T) {
 	}
 }
 
-func TestAnEventWaitsForTheDisk(t *testing.T) {
+func TestUnsyncedEventCountsAsGapWhenServingOnFailure(t *testing.T) {
 	t.Parallel()
 	p, log := admitEvents(t, "content: true, on_failure: serve", true, time.Millisecond) // the spool is not started, so nothing is synced
 	if err := p.Record(outputEvent("a")); err != nil || log.gaps != 2 {
@@ -172,7 +172,7 @@ func TestAnEventWaitsForTheDisk(t *testing.T) {
 	}
 }
 
-func TestAnonymousEventsStopAtTheShare(t *testing.T) {
+func TestAnonymousEventsAreRefusedWhenShareIsUsedUp(t *testing.T) {
 	t.Parallel()
 	p, log := admitEvents(t, "content: true", true, 2*time.Minute)
 	log.run()

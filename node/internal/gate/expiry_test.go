@@ -61,7 +61,7 @@ func TestWarnOfExpiry(t *testing.T) {
 			}
 
 			synctest.Test(t, func(t *testing.T) {
-				s, began := newSweeping(t), time.Now()
+				s, began := newSweepFixture(t), time.Now()
 				var requests []store.Entry
 				approve := func(group string, lasts time.Duration) {
 					requests = append(requests, state.PutAccessRequest(&iapmeshv1.AccessRequest{
@@ -83,7 +83,7 @@ func TestWarnOfExpiry(t *testing.T) {
 
 				p, err := s.gate.Admit(t.Context(), &gate.Request{
 					Host: "a.example.com", Method: gate.MethodConnect, Path: target.Path{Clean: resource.TunnelPrefix + "22"},
-					View: view, Route: config.Route("a"), Forwarded: true, Stream: true, Protocol: &open{},
+					View: view, Route: config.Route("a"), Forwarded: true, Stream: true, Protocol: &openPermit{},
 					Caller: gate.Caller{Source: netip.MustParseAddr("192.0.2.1"), Session: &session.Session{
 						Identity: identity.Identity{Subject: "okta/ana", Groups: []string{"okta/staff"}}}}})
 				if err != nil {

@@ -14,7 +14,7 @@ import (
 )
 
 // setIdleTimeout publishes a configuration with one TCP route.
-func (s *sweeping) setIdleTimeout(timeout string) {
+func (s *sweepFixture) setIdleTimeout(timeout string) {
 	docs, err := resource.Parse("mesh.yaml", []byte("{kind: Route, name: a, hosts: [a.example.com], "+
 		"upstreams: [{url: 'tcp://127.0.0.1:1'}], allow: [{anyone: true}], idle_timeout: "+timeout+"}"))
 	must.Do(s.t, err)
@@ -26,11 +26,11 @@ func (s *sweeping) setIdleTimeout(timeout string) {
 	s.publish(config, at, nil)
 }
 
-func (s *sweeping) admitTunnel() *gate.Permit {
+func (s *sweepFixture) admitTunnel() *gate.Permit {
 	view := s.view.Load()
 	p, err := s.gate.Admit(s.t.Context(), &gate.Request{
 		Host: "a.example.com", Method: gate.MethodConnect, Path: target.Path{Clean: resource.TunnelPrefix + "1"},
-		View: view, Route: view.Config.Route("a"), Stream: true, Protocol: &open{},
+		View: view, Route: view.Config.Route("a"), Stream: true, Protocol: &openPermit{},
 		Caller: gate.Caller{Source: netip.MustParseAddr("192.0.2.1")},
 	})
 	must.Do(s.t, err)
@@ -38,7 +38,7 @@ func (s *sweeping) admitTunnel() *gate.Permit {
 	return p
 }
 
-func TestIdleTimeoutFollowsTheRoute(t *testing.T) {
+func TestIdleTimeoutFollowsRouteChanges(t *testing.T) {
 	t.Parallel()
 	const never = 24 * time.Hour
 	for name, tc := range map[string]struct {
@@ -54,7 +54,7 @@ func TestIdleTimeoutFollowsTheRoute(t *testing.T) {
 		"overdue":    {"1h", "5m", 10 * time.Minute},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			s := newSweeping(t)
+			s := newSweepFixture(t)
 			s.setIdleTimeout(tc.atFirst)
 			atServer, relayed := s.admitTunnel(), s.admitTunnel()
 			atServer.WatchIdle()

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-func TestKeptContentNeedsNoSetting(t *testing.T) {
+func TestKeepContentRecordsContentWithoutAuditSetting(t *testing.T) {
 	t.Parallel()
 	p, log := admitEvents(t, "", true, 2*time.Minute)
 	log.run()

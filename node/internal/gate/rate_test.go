@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestManyAddressesResetNoRateAndTakeNoRoomOfUsers(t *testing.T) {
+func TestAddressFloodDoesNotResetRatesOrCrowdOutUsers(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("mesh.yaml", []byte(`
 {kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}

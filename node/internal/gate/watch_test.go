@@ -26,10 +26,10 @@ import (
 )
 
 // sweepDelay is how long a new permit exists before the sweep starts watching it and records its decision.
-const young = 25 * time.Millisecond
+const sweepDelay = 25 * time.Millisecond
 
 // sweepFixture is a gate for use in a synctest bubble. The fixture also acts as the gate's spool.
-type sweeping struct {
+type sweepFixture struct {
 	t    *testing.T
 	gate *gate.Gate
 	live *session.Live
@@ -40,7 +40,7 @@ type sweeping struct {
 	decisions []string // request IDs of the recorded decisions
 }
 
-func newSweeping(t *testing.T) *sweeping {
+func newSweepFixture(t *testing.T) *sweepFixture {
 	t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte("{kind: Route, name: a, hosts: [a.example.com], "+
 		"upstreams: [{url: 'http://127.0.0.1:1'}], allow: [{anyone: true}]}"))
@@ -52,7 +52,7 @@ func newSweeping(t *testing.T) *sweeping {
 		t.Fatal(err)
 	}
 
-	s := &sweeping{t: t, live: session.NewLive(session.LiveConfig{})}
+	s := &sweepFixture{t: t, live: session.NewLive(session.LiveConfig{})}
 	s.publish(config, revision.Revision{Epoch: 1, Index: 1}, nil)
 	s.gate = gate.New(gate.Config{
 		Node: "n", Region: "eu", View: s.view.Load, Spool: s, RecordWait: time.Second, Live: s.live, Now: time.Now,
@@ -62,7 +62,7 @@ func newSweeping(t *testing.T) *sweeping {
 	return s
 }
 
-func (s *sweeping) publish(c *resource.Configuration, at revision.Revision, revoked map[string]*keyring.Revocation) {
+func (s *sweepFixture) publish(c *resource.Configuration, at revision.Revision, revoked map[string]*keyring.Revocation) {
 	view := &state.View{Revision: at, Config: c, Keyring: keyring.NewSnapshot(at, keyring.Contents{
 		Nodes: map[string]*keyring.Node{"n": {ID: "n", ProvisioningKey: "key", State: keyring.NodeActive,
 			Roles: []keyring.Role{keyring.RoleProxy}}},
@@ -73,17 +73,17 @@ func (s *sweeping) publish(c *resource.Configuration, at revision.Revision, revo
 }
 
 // revoke revokes the session of a request. In these tests, the session has the same ID as the request.
-func (s *sweeping) revoke(id string) {
+func (s *sweepFixture) revoke(id string) {
 	at := revision.Revision{Epoch: 1, Index: 2}
 	s.publish(s.view.Load().Config, at,
 		map[string]*keyring.Revocation{id: {Kind: keyring.RevokeSession, Value: id, Revision: at}})
 	synctest.Wait()
 }
 
-func (*sweeping) Healthy() error     { return nil }
-func (*sweeping) Gap(string, string) {}
+func (*sweepFixture) Healthy() error     { return nil }
+func (*sweepFixture) Gap(string, string) {}
 
-func (s *sweeping) Append(r *audit.Record) (spool.Ticket, error) {
+func (s *sweepFixture) Append(r *audit.Record) (spool.Ticket, error) {
 	if before := s.appending.Load(); before != nil {
 		(*before)(r.RequestID)
 	}
@@ -94,17 +94,17 @@ func (s *sweeping) Append(r *audit.Record) (spool.Ticket, error) {
 }
 
 // openPermit is a permit whose protocol counts how often it is interrupted.
-type open struct {
+type openPermit struct {
 	noRules
 	*gate.Permit
 	interrupts atomic.Int64
 }
 
-func (o *open) Interrupt() { o.interrupts.Add(1) }
+func (o *openPermit) Interrupt() { o.interrupts.Add(1) }
 
-func (s *sweeping) admit(id string) *open {
+func (s *sweepFixture) admit(id string) *openPermit {
 	s.t.Helper()
-	o, view := &open{}, s.view.Load()
+	o, view := &openPermit{}, s.view.Load()
 	who := &session.Session{ID: id, Minted: view.Revision, Identity: identity.Identity{Subject: "okta/ana"}}
 	var err error
 	o.Permit, err = s.gate.Admit(context.Background(), &gate.Request{
@@ -119,7 +119,7 @@ func (s *sweeping) admit(id string) *open {
 }
 
 // wantAfter sleeps for d, and then checks the number of watched permits and the recorded decisions.
-func (s *sweeping) after(d time.Duration, watched int, recorded ...string) {
+func (s *sweepFixture) wantAfter(d time.Duration, watched int, recorded ...string) {
 	s.t.Helper()
 	time.Sleep(d)
 	synctest.Wait()
@@ -130,27 +130,27 @@ func (s *sweeping) after(d time.Duration, watched int, recorded ...string) {
 	}
 }
 
-func TestSweepTakesEachPermitWhenItIsDue(t *testing.T) {
+func TestSweepWatchesEachPermitWhenItIsDue(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := newSweeping(t)
+		s := newSweepFixture(t)
 		a := s.admit("a")
-		s.after(young/2, 0)
+		s.wantAfter(sweepDelay/2, 0)
 
 		b := s.admit("b")
-		s.after(young/2-1, 0)
-		s.after(1, 1, "a")
-		s.after(young/2-1, 1, "a")
-		s.after(1, 2, "a", "b")
+		s.wantAfter(sweepDelay/2-1, 0)
+		s.wantAfter(1, 1, "a")
+		s.wantAfter(sweepDelay/2-1, 1, "a")
+		s.wantAfter(1, 2, "a", "b")
 
-		s.after(time.Hour, 2, "a", "b")
+		s.wantAfter(time.Hour, 2, "a", "b")
 		c := s.admit("c") // the sweep's timer has stopped by now, and must start again
-		s.after(young, 3, "a", "b", "c")
+		s.wantAfter(sweepDelay, 3, "a", "b", "c")
 
-		for _, p := range []*open{a, b, c} {
+		for _, p := range []*openPermit{a, b, c} {
 			p.Close(gate.Outcome{})
 		}
-		s.after(0, 0, "a", "b", "c")
+		s.wantAfter(0, 0, "a", "b", "c")
 	})
 }
 
@@ -159,20 +159,20 @@ func TestSweepSkipsClosedPermits(t *testing.T) {
 	ids := []string{"a", "b", "c"}
 	for closed, id := range ids {
 		synctest.Test(t, func(t *testing.T) {
-			s := newSweeping(t)
-			all := []*open{s.admit("a"), s.admit("b"), s.admit("c")}
+			s := newSweepFixture(t)
+			all := []*openPermit{s.admit("a"), s.admit("b"), s.admit("c")}
 			all[closed].Close(gate.Outcome{})
-			s.after(0, 0, id)
-			s.after(young, 2, slices.Concat([]string{id}, ids[:closed], ids[closed+1:])...)
+			s.wantAfter(0, 0, id)
+			s.wantAfter(sweepDelay, 2, slices.Concat([]string{id}, ids[:closed], ids[closed+1:])...)
 		})
 	}
 }
 
 // Permit b is closed after the sweep has already taken both permits from its list.
-func TestCloseDuringTheSweep(t *testing.T) {
+func TestPermitClosedDuringSweepIsNotWatched(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s, resume := newSweeping(t), make(chan struct{})
+		s, resume := newSweepFixture(t), make(chan struct{})
 		s.appending.Store(new(func(request string) {
 			if request == "a" {
 				<-resume
@@ -181,11 +181,11 @@ func TestCloseDuringTheSweep(t *testing.T) {
 
 		s.admit("a")
 		b := s.admit("b")
-		s.after(young, 0)
+		s.wantAfter(sweepDelay, 0)
 
 		b.Close(gate.Outcome{})
 		close(resume)
-		s.after(0, 1, "b", "a")
+		s.wantAfter(0, 1, "b", "a")
 
 		s.revoke("b")
 		if ctx := b.Context(); !errors.Is(ctx.Err(), context.Canceled) || b.Err() != nil || b.interrupts.Load() > 0 {
@@ -195,29 +195,29 @@ func TestCloseDuringTheSweep(t *testing.T) {
 	})
 }
 
-func TestRevocationAroundTheSweep(t *testing.T) {
+func TestRevocationEndsPermitBeforeDuringAndAfterSweep(t *testing.T) {
 	t.Parallel()
-	for name, story := range map[string]func(s *sweeping, p *open){
-		"before the sweep": func(s *sweeping, _ *open) {
+	for name, story := range map[string]func(s *sweepFixture, p *openPermit){
+		"before the sweep": func(s *sweepFixture, _ *openPermit) {
 			s.revoke("a")
-			s.after(young, 0, "a")
+			s.wantAfter(sweepDelay, 0, "a")
 		},
-		"during the sweep": func(s *sweeping, _ *open) {
+		"during the sweep": func(s *sweepFixture, _ *openPermit) {
 			resume := make(chan struct{})
 			s.appending.Store(new(func(string) { <-resume }))
-			s.after(young, 0)
+			s.wantAfter(sweepDelay, 0)
 			s.revoke("a")
 			close(resume)
 		},
-		"after the sweep": func(s *sweeping, _ *open) {
-			s.after(young, 1, "a")
+		"after the sweep": func(s *sweepFixture, _ *openPermit) {
+			s.wantAfter(sweepDelay, 1, "a")
 			s.revoke("a")
 		},
-		"before somebody waits for the end": func(s *sweeping, p *open) {
+		"before somebody waits for the end": func(s *sweepFixture, p *openPermit) {
 			s.revoke("a")
 			p.Context().Done()
 		},
-		"while somebody waits for the end": func(s *sweeping, p *open) {
+		"while somebody waits for the end": func(s *sweepFixture, p *openPermit) {
 			p.Context().Done()
 			s.revoke("a")
 		},
@@ -225,7 +225,7 @@ func TestRevocationAroundTheSweep(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				s := newSweeping(t)
+				s := newSweepFixture(t)
 				p := s.admit("a")
 
 				story(s, p)
@@ -235,9 +235,9 @@ func TestRevocationAroundTheSweep(t *testing.T) {
 						p.Err(), p.Context().Err())
 				}
 
-				s.after(time.Second, 0, "a")
+				s.wantAfter(time.Second, 0, "a")
 				p.Close(gate.Outcome{})
-				s.after(time.Second, 0, "a")
+				s.wantAfter(time.Second, 0, "a")
 				if got := p.interrupts.Load(); got != 1 {
 					t.Errorf("the protocol was interrupted %d times, want 1", got)
 				}

@@ -20,7 +20,7 @@ func (plain) Open(s *keyring.Snapshot, group, name string) ([]byte, error) {
 
 // A proxy must decide by itself when an earlier secret's grace period ends, because a leader of release 0.3
 // neither deletes the list of earlier secrets nor rotates keys for a node that is not a group member.
-func TestAProxyEndsAGraceByItself(t *testing.T) {
+func TestProxyEndsGracePeriodWithoutLeader(t *testing.T) {
 	t.Parallel()
 	now := time.UnixMilli(1_800_000_000_000)
 	old, present := derive.Random(grace.SecretSize), derive.Random(grace.SecretSize)

@@ -20,7 +20,7 @@ func settings(window uint32) []byte {
 	return b.Bytes()
 }
 
-func TestWritesWhatAFramerWould(t *testing.T) {
+func TestFramesMatchHTTP2Framer(t *testing.T) {
 	t.Parallel()
 	got := h2frame.WithInitialWindow(settings(7), 5)
 	if !bytes.Equal(got, settings(5)) || !bytes.HasSuffix(got, h2frame.WindowUpdate(3, 9)) {

@@ -75,7 +75,7 @@ func (c classProvider) start(t *testing.T) (*idpclient.Client, *idpclient.Provid
 			Providers: map[string]*resource.IdentityProvider{"sso": spec}}}
 }
 
-func TestAuthURLAsksForClasses(t *testing.T) {
+func TestAuthURLRequestsACRValues(t *testing.T) {
 	t.Parallel()
 	const pape, refeds = "http://schemas.openid.net/pape/policies/2007/06/multi-factor",
 		"https://refeds.org/profile/mfa"
@@ -111,7 +111,7 @@ func TestAuthURLAsksForClasses(t *testing.T) {
 	}
 }
 
-func TestClassesComeOnlyFromTheIDToken(t *testing.T) {
+func TestACRComesOnlyFromIDToken(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		provider classProvider
@@ -142,7 +142,7 @@ func TestClassesComeOnlyFromTheIDToken(t *testing.T) {
 	}
 }
 
-func TestRefusal(t *testing.T) {
+func TestInterpretMapsProviderErrorsToRefusals(t *testing.T) {
 	t.Parallel()
 	client, p, view := classProvider{}.start(t)
 	attempt := idpclient.Attempt{Provider: p.Name, Digest: p.Digest, Verifier: "v"}
@@ -160,7 +160,7 @@ func TestRefusal(t *testing.T) {
 	}
 }
 
-func TestEntraIsKnownWithoutItsPreset(t *testing.T) {
+func TestEntraIsRecognizedByIssuerHost(t *testing.T) {
 	t.Parallel()
 	for host, want := range map[string]bool{
 		"login.microsoftonline.com": true, "login.microsoftonline.us": true,

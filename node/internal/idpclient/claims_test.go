@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestAnIdentityIsWhatTheClaimsSay(t *testing.T) {
+func TestIdentityOfParsesClaims(t *testing.T) {
 	t.Parallel()
 	type who = identity.Identity
 	at, unverified := time.Unix(1800000000, 0), who{Subject: "okta/1", UnverifiedEmail: "a@b"}
@@ -74,7 +74,7 @@ func TestAnIdentityIsWhatTheClaimsSay(t *testing.T) {
 	}
 }
 
-func TestGroupsThatCannotBeReadAreNotKnown(t *testing.T) {
+func TestUnreadableGroupsClaimSetsGroupsUnknown(t *testing.T) {
 	t.Parallel()
 	many, err := json.Marshal(make([]string, 20_001))
 	if err != nil {
@@ -115,7 +115,7 @@ func TestGroupsThatCannotBeReadAreNotKnown(t *testing.T) {
 	}
 }
 
-func TestClaimsThatMeanNobodyAreRefused(t *testing.T) {
+func TestIdentityOfRejectsClaimsWithoutValidSubject(t *testing.T) {
 	t.Parallel()
 	for name, claims := range map[string]string{
 		"no subject":              `{}`,
@@ -140,7 +140,7 @@ func TestClaimsThatMeanNobodyAreRefused(t *testing.T) {
 }
 
 // The cases are the formats that real providers use for groups and email addresses.
-func TestGroupsAndAddressesComeInManyForms(t *testing.T) {
+func TestIdentityOfAcceptsProviderSpecificFormats(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		groupsClaim, emailClaim, claims string
@@ -218,7 +218,7 @@ func FuzzClaims(f *testing.F) {
 	})
 }
 
-func TestWithTheSeparatorOfSetupEachGroupIsAsItWasSent(t *testing.T) {
+func TestGroupsAreKeptVerbatimWithCustomSeparator(t *testing.T) {
 	t.Parallel()
 	for claim, want := range map[string]string{
 		`["[eng]"]`: "[eng]", `["eng "]`: "eng ", `"ops,eng"`: "ops,eng", `"[eng]"`: "[eng]", `["eng"]`: "eng",

@@ -26,11 +26,11 @@ type storedSecret string
 func (s storedSecret) Open(*keyring.Snapshot, string, string) ([]byte, error) { return []byte(s), nil }
 
 // fakeProvider is an OIDC provider whose response for any path a test can replace.
-type diagnosed struct {
-	answers   map[string]http.HandlerFunc
-	endpoints string   // base URL of the endpoints in the discovery document; empty for the provider's own URL
-	withPort  []string // the sign-in host with the node's port
-	wrong     atomic.Int64
+type fakeProvider struct {
+	answers      map[string]http.HandlerFunc
+	endpoints    string   // base URL of the endpoints in the discovery document; empty for the provider's own URL
+	withPort     []string // the sign-in host with the node's port
+	wrongSecrets atomic.Int64
 }
 
 func refuse(w http.ResponseWriter, status int, code, description string) {
@@ -39,7 +39,7 @@ func refuse(w http.ResponseWriter, status int, code, description string) {
 	fmt.Fprintf(w, `{"error":%q,"error_description":%q}`, code, description)
 }
 
-func (d *diagnosed) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (d *fakeProvider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	_, secret, _ := r.BasicAuth()
 	switch at, path := "https://"+r.Host, r.URL.Path; {
 	case d.answers[path] != nil:
@@ -47,7 +47,7 @@ func (d *diagnosed) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case path == "/authorize":
 		http.Redirect(w, r, r.FormValue("redirect_uri")+"?error=login_required", http.StatusFound)
 	case path == "/token" && secret != rightSecret:
-		d.wrong.Add(1)
+		d.wrongSecrets.Add(1)
 		refuse(w, http.StatusUnauthorized, "invalid_client", "not "+secret[1:])
 	case path == "/token":
 		refuse(w, http.StatusBadRequest, "invalid_grant", "")
@@ -65,7 +65,7 @@ func (d *diagnosed) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 // start starts the provider. The returned function runs Diagnose against it and returns one line per check.
-func (d *diagnosed) start(t *testing.T, secret string) func() string {
+func (d *fakeProvider) start(t *testing.T, secret string) func() string {
 	server := httptest.NewTLSServer(d)
 	t.Cleanup(server.Close)
 
@@ -112,16 +112,16 @@ func TestDiagnoseSaysOKOnlyWithProof(t *testing.T) {
 		}, "FINDING clock of sso"},
 		"no document": {rightSecret, "/.well-known/openid-configuration", status(503), "NOT_CHECKED client secret"},
 	} {
-		d := &diagnosed{answers: map[string]http.HandlerFunc{tc.path: tc.answer}}
+		d := &fakeProvider{answers: map[string]http.HandlerFunc{tc.path: tc.answer}}
 		if got := d.start(t, tc.secret)(); !strings.Contains(got, "RESULT_"+tc.want) {
 			t.Errorf("%s: want a check with %s, got:\n%s", name, tc.want, got)
 		}
 	}
 }
 
-func TestDiagnoseIsNotSureOfAnAddressWithoutTheNodesPort(t *testing.T) {
+func TestDiagnoseIsInconclusiveIfRedirectWithPortIsRejected(t *testing.T) {
 	t.Parallel()
-	d := &diagnosed{withPort: []string{"auth.test:8443"}}
+	d := &fakeProvider{withPort: []string{"auth.test:8443"}}
 	d.answers = map[string]http.HandlerFunc{"/authorize": func(w http.ResponseWriter, r *http.Request) {
 		if back := r.FormValue("redirect_uri"); strings.Contains(back, ":8443") {
 			w.WriteHeader(http.StatusBadRequest)
@@ -138,11 +138,11 @@ func TestDiagnoseIsNotSureOfAnAddressWithoutTheNodesPort(t *testing.T) {
 
 func TestDiagnoseSendsAWrongSecretOnce(t *testing.T) {
 	t.Parallel()
-	d := &diagnosed{}
+	d := &fakeProvider{}
 	diagnose := d.start(t, rightSecret)
-	if first, second := diagnose(), diagnose(); first != second || d.wrong.Load() != 1 {
+	if first, second := diagnose(), diagnose(); first != second || d.wrongSecrets.Load() != 1 {
 		t.Errorf("Diagnose sent %d wrong secrets, want 1 and the same result from both runs:\n%s\n%s",
-			d.wrong.Load(), first, second)
+			d.wrongSecrets.Load(), first, second)
 	}
 }
 
@@ -154,7 +154,7 @@ func TestDiagnoseContactsOnlyTheConfiguredHost(t *testing.T) {
 	defer other.Close()
 
 	away := http.RedirectHandler(other.URL, http.StatusTemporaryRedirect).ServeHTTP
-	for _, d := range []*diagnosed{
+	for _, d := range []*fakeProvider{
 		{endpoints: other.URL},
 		{answers: map[string]http.HandlerFunc{"/.well-known/openid-configuration": away}},
 		{answers: map[string]http.HandlerFunc{"/keys": away, "/authorize": away, "/token": away}},

@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
+func TestProviderFailureIsReportedUntilRepaired(t *testing.T) {
 	t.Parallel()
 	status := func(code int) http.HandlerFunc {
 		return func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(code) }
@@ -53,7 +53,7 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 				if broken.Load() && r.URL.Path == tc.path {
 					tc.answer(w, r)
 				} else {
-					new(diagnosed).ServeHTTP(w, r)
+					new(fakeProvider).ServeHTTP(w, r)
 				}
 			}))
 			defer server.Close()

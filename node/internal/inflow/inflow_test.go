@@ -27,7 +27,7 @@ func connect(step int) (c *Conn, w *wire, client *http2.Framer) {
 	return NewConn(w), w, http2.NewFramer(&w.in, nil)
 }
 
-func TestCountsBodyBytesWhereverReadsEnd(t *testing.T) {
+func TestBodyBytesAreCountedForAnyReadSize(t *testing.T) {
 	t.Parallel()
 	for step := 1; step < 200; step++ {
 		c, _, client := connect(step)

@@ -22,7 +22,7 @@ type phase struct {
 	lasts  time.Duration
 }
 
-func TestWatcher(t *testing.T) {
+func TestWatcherLogsElectionsAndQuorumLoss(t *testing.T) {
 	t.Parallel()
 	const (
 		electedA = `level=INFO msg="leader elected" leader=ctl-a peer=a peer_region=eu`

@@ -114,11 +114,11 @@ func describe(s *links.Survey) (lines []string) {
 func TestSurvey(t *testing.T) {
 	t.Parallel()
 	const (
-		there, back = "oregon-1>tokyo-1", "tokyo-1>oregon-1"
-		fails       = "oregon-1!tokyo-1"
-		cause       = " (oregon-1 cannot connect to tokyo-1: timeout)"
-		oneWay      = "region oregon cannot reach region tokyo" + cause + ". This affects route wiki"
-		half        = 30 * time.Second
+		oregonToTokyo, tokyoToOregon = "oregon-1>tokyo-1", "tokyo-1>oregon-1"
+		fails                        = "oregon-1!tokyo-1"
+		cause                        = " (oregon-1 cannot connect to tokyo-1: timeout)"
+		oneWay                       = "region oregon cannot reach region tokyo" + cause + ". This affects route wiki"
+		halfMinute                   = 30 * time.Second
 	)
 
 	for name, tc := range map[string]struct {
@@ -126,16 +126,16 @@ func TestSurvey(t *testing.T) {
 		scenario func(m *mesh)
 		want     []string
 	}{
-		"working": {scenario: func(m *mesh) { m.run(half, there, "eu-1>eu-0") }, want: []string{"oregon>tokyo 70 ms"}},
+		"working": {scenario: func(m *mesh) { m.run(halfMinute, oregonToTokyo, "eu-1>eu-0") }, want: []string{"oregon>tokyo 70 ms"}},
 		"cut in one direction": {
-			scenario: func(m *mesh) { m.run(half, there); m.run(half, fails, back) },
+			scenario: func(m *mesh) { m.run(halfMinute, oregonToTokyo); m.run(halfMinute, fails, tokyoToOregon) },
 			want:     []string{"oregon>tokyo cut", "tokyo>oregon 70 ms", oneWay},
 		},
 		"a proxy that nobody dials loses only the leader": {
 			more: []string{"tokyo-0"},
 			scenario: func(m *mesh) {
 				m.reporters["oregon-1"].Live = false
-				m.run(half, "oregon-1~tokyo-0")
+				m.run(halfMinute, "oregon-1~tokyo-0")
 			},
 			want: []string{"oregon>eu cut", "region oregon cannot reach region eu (oregon-1 cannot connect to eu-0: " +
 				"no reports arrive, although other regions reach oregon-1)"},
@@ -143,72 +143,72 @@ func TestSurvey(t *testing.T) {
 		"a follower that stops pinging is lost": {
 			more: []string{"tokyo-0"},
 			scenario: func(m *mesh) {
-				m.run(half, "oregon-1~tokyo-0")
+				m.run(halfMinute, "oregon-1~tokyo-0")
 				m.survey()
 				m.reporters["oregon-1"].Live = false
-				m.run(half)
+				m.run(halfMinute)
 			},
 		},
 		"cut in both directions": {
 			more:     []string{"oregon-0"},
-			scenario: func(m *mesh) { m.run(half, fails, "tokyo-1!oregon-0") },
+			scenario: func(m *mesh) { m.run(halfMinute, fails, "tokyo-1!oregon-0") },
 			want: []string{"oregon>tokyo cut", "tokyo>oregon cut",
 				"region oregon and region tokyo cannot reach each other" + cause + ". This affects route wiki"},
 		},
 		"opposite direction measured before the cut": {
-			scenario: func(m *mesh) { m.run(half, back); m.run(half, fails) },
+			scenario: func(m *mesh) { m.run(halfMinute, tokyoToOregon); m.run(halfMinute, fails) },
 			want:     []string{"oregon>tokyo cut", "tokyo>oregon unknown", oneWay},
 		},
 		"wrong clock": {
-			scenario: func(m *mesh) { m.reporters["oregon-1"].ClockAhead = -time.Hour; m.run(half, fails) },
+			scenario: func(m *mesh) { m.reporters["oregon-1"].ClockAhead = -time.Hour; m.run(halfMinute, fails) },
 			want:     []string{"oregon>tokyo cut", oneWay},
 		},
 		"brief failure": {scenario: func(m *mesh) { m.run(10*time.Second, fails) }},
 		"healed": {
-			scenario: func(m *mesh) { m.run(half, fails); m.run(5*time.Second, there) },
+			scenario: func(m *mesh) { m.run(halfMinute, fails); m.run(5*time.Second, oregonToTokyo) },
 			want:     []string{"oregon>tokyo 70 ms"},
 		},
 		"healed, but one dial is not repeated": {
 			more:     []string{"tokyo-0"},
-			scenario: func(m *mesh) { m.run(half, fails, "oregon-1!tokyo-0"); m.run(20*time.Second, there) },
+			scenario: func(m *mesh) { m.run(halfMinute, fails, "oregon-1!tokyo-0"); m.run(20*time.Second, oregonToTokyo) },
 			want:     []string{"oregon>tokyo 70 ms"},
 		},
 		"lost node": {scenario: func(m *mesh) {
-			m.run(half, there, "eu-1>tokyo-1")
+			m.run(halfMinute, oregonToTokyo, "eu-1>tokyo-1")
 			m.reporters["tokyo-1"].Live = false
-			m.run(half, fails)
+			m.run(halfMinute, fails)
 		}},
-		"restarted node": {scenario: func(m *mesh) { m.run(half, fails); m.reporters["tokyo-1"].Since = m.now }},
+		"restarted node": {scenario: func(m *mesh) { m.run(halfMinute, fails); m.reporters["tokyo-1"].Since = m.now }},
 		"starting node that answers before it reports": {
 			scenario: func(m *mesh) {
 				m.reporters["tokyo-1"].Live = false
-				m.run(half, fails)
-				m.run(5*time.Second, there)
+				m.run(halfMinute, fails)
+				m.run(5*time.Second, oregonToTokyo)
 			},
 		},
-		"regions that do not need each other": {scenario: func(m *mesh) { m.run(half, "tokyo-1!oregon-1") }},
+		"regions that do not need each other": {scenario: func(m *mesh) { m.run(halfMinute, "tokyo-1!oregon-1") }},
 		"proxy that dials out": {
-			scenario: func(m *mesh) { m.nodes["oregon-1"].Addresses.DialOut = true; m.run(half, fails) },
+			scenario: func(m *mesh) { m.nodes["oregon-1"].Addresses.DialOut = true; m.run(halfMinute, fails) },
 		},
 		"one of two proxies unreachable": {
 			more:     []string{"tokyo-2"},
-			scenario: func(m *mesh) { m.run(half, fails, "oregon-1>tokyo-2") },
+			scenario: func(m *mesh) { m.run(halfMinute, fails, "oregon-1>tokyo-2") },
 			want: []string{"oregon>tokyo partly cut",
 				"some nodes in region oregon cannot reach some nodes in region tokyo" + cause},
 		},
 		"one of two proxies blocked": {
 			more:     []string{"oregon-2"},
-			scenario: func(m *mesh) { m.run(half, fails, "oregon-2>tokyo-1") },
+			scenario: func(m *mesh) { m.run(halfMinute, fails, "oregon-2>tokyo-1") },
 			want: []string{"oregon>tokyo partly cut", "some nodes in region oregon cannot reach some nodes in " +
 				"region tokyo" + cause + ". This affects route wiki"},
 		},
 		"region unreachable from all others": {
-			scenario: func(m *mesh) { m.run(half, fails, "eu-1!tokyo-1") },
+			scenario: func(m *mesh) { m.run(halfMinute, fails, "eu-1!tokyo-1") },
 			want: []string{"eu>tokyo cut", "oregon>tokyo cut", "regions eu, oregon cannot reach region tokyo " +
 				"(eu-1 cannot connect to tokyo-1: timeout). This affects route wiki"},
 		},
 		"cut from the leader's region": {
-			scenario: func(m *mesh) { m.reporters["tokyo-1"].Live = false; m.run(half, there, "eu-1!tokyo-1") },
+			scenario: func(m *mesh) { m.reporters["tokyo-1"].Live = false; m.run(halfMinute, oregonToTokyo, "eu-1!tokyo-1") },
 			want: []string{"eu>tokyo cut", "tokyo>eu cut", "oregon>tokyo 70 ms", "region eu and region tokyo cannot " +
 				"reach each other (eu-1 cannot connect to tokyo-1: timeout). This affects route wiki"},
 		},
@@ -225,7 +225,7 @@ func TestSurvey(t *testing.T) {
 	}
 }
 
-func TestOlderNodesGiveNoData(t *testing.T) {
+func TestRegionOfOlderNodesIsListedAsNoData(t *testing.T) {
 	t.Parallel()
 
 	m := newMesh("oregon-1", "tokyo-1")
@@ -237,7 +237,7 @@ func TestOlderNodesGiveNoData(t *testing.T) {
 	}
 }
 
-func TestSymptomsNameTheCutLink(t *testing.T) {
+func TestSymptomWarningsAreAttributedToCutLink(t *testing.T) {
 	t.Parallel()
 	m := newMesh("oregon-0", "tokyo-0")
 	m.run(time.Minute, "oregon-0!tokyo-0")

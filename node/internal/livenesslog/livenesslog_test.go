@@ -67,7 +67,7 @@ const (
 	returned = `level=INFO msg="node returned"`
 )
 
-func TestLossAndReturn(t *testing.T) {
+func TestNodeLossAndReturnAreLoggedOnce(t *testing.T) {
 	t.Parallel()
 	l := newLeader(t, 2)
 	l.wantAfter(time.Minute, "")
@@ -80,7 +80,7 @@ func TestLossAndReturn(t *testing.T) {
 	l.wantAfter(time.Second, returned)
 }
 
-func TestCleanStopIsNoWarningUnlessItLasts(t *testing.T) {
+func TestCleanStopWarnsOnlyIfNodeStaysDown(t *testing.T) {
 	t.Parallel()
 	for leaving, want := range map[bool]string{false: lost, true: ""} {
 		l := newLeader(t, 1)
@@ -96,7 +96,7 @@ func TestCleanStopIsNoWarningUnlessItLasts(t *testing.T) {
 	}
 }
 
-func TestNodesGetTimeToReport(t *testing.T) {
+func TestNodesGetGracePeriodBeforeBeingLoggedAsLost(t *testing.T) {
 	t.Parallel()
 	l := newLeader(t, 1)
 	l.nodes[0].Live = false

@@ -31,7 +31,7 @@ identity_providers: [okta]
 upstreams: [{url: %s}]
 %s`
 
-func TestNotices(t *testing.T) {
+func TestNoticesFlagRiskyConfiguration(t *testing.T) {
 	t.Parallel()
 	const (
 		users   = "allow: [{authenticated: true}]\n"

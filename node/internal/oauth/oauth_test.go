@@ -55,14 +55,14 @@ func configuration(t testing.TB, metadataHost string) *resource.Configuration {
 }
 
 // withQuery returns a copy of parameters in which the values from query override those with the same name.
-func with(parameters url.Values, query string) url.Values {
+func withQuery(parameters url.Values, query string) url.Values {
 	out := maps.Clone(parameters)
 	changed, _ := url.ParseQuery(query)
 	maps.Copy(out, changed)
 	return out
 }
 
-func authorization() url.Values {
+func authorizationParams() url.Values {
 	return url.Values{"response_type": {"code"}, "client_id": {"iapmesh"}, "redirect_uri": {local}, "state": {"a&b"},
 		"code_challenge": {oauth2.S256ChallengeFromVerifier(verifier)}, "code_challenge_method": {"S256"},
 		"resource": {"https://" + host + "/mcp"}}
@@ -71,18 +71,18 @@ func authorization() url.Values {
 func TestMetadataIsOnlyForMCPRoutes(t *testing.T) {
 	t.Parallel()
 	c := configuration(t, "client.example")
-	const issuer, of = "/.well-known/oauth-authorization-server", "/.well-known/oauth-protected-resource"
+	const issuer, resourceMetadata = "/.well-known/oauth-authorization-server", "/.well-known/oauth-protected-resource"
 
 	for address, want := range map[string]string{
-		host + issuer:               `"client_id_metadata_document_supported":true`,
-		"r.example.com" + issuer:    `"client_id_metadata_document_supported":false`,
-		host + of + "/mcp/v1":       `"resource":"https://t.example.com:8443/mcp/v1"`,
-		"r.example.com" + of:        `"resource":"https://r.example.com:8443"`,
-		host + of:                   "",
-		host + of + "/mcpx":         "",
-		"r.example.com" + of + "x":  "",
-		"auth.example.com" + issuer: "",
-		"auth.example.com" + of:     "",
+		host + issuer:                            `"client_id_metadata_document_supported":true`,
+		"r.example.com" + issuer:                 `"client_id_metadata_document_supported":false`,
+		host + resourceMetadata + "/mcp/v1":      `"resource":"https://t.example.com:8443/mcp/v1"`,
+		"r.example.com" + resourceMetadata:       `"resource":"https://r.example.com:8443"`,
+		host + resourceMetadata:                  "",
+		host + resourceMetadata + "/mcpx":        "",
+		"r.example.com" + resourceMetadata + "x": "",
+		"auth.example.com" + issuer:              "",
+		"auth.example.com" + resourceMetadata:    "",
 	} {
 		r, w := httptest.NewRequest(http.MethodGet, "https://"+address, nil), httptest.NewRecorder()
 		if target.IsMCPMetadata(c, r.Host, r.URL.Path) {
@@ -95,7 +95,7 @@ func TestMetadataIsOnlyForMCPRoutes(t *testing.T) {
 	}
 }
 
-func TestRegistration(t *testing.T) {
+func TestRegisterValidatesClientMetadata(t *testing.T) {
 	t.Parallel()
 	c := configuration(t, "client.example")
 	for body, want := range map[string]string{
@@ -115,7 +115,7 @@ func TestRegistration(t *testing.T) {
 	}
 }
 
-func TestRegistrationGivesASecretUnlessTheClientWantsNone(t *testing.T) {
+func TestRegisterIssuesSecretUnlessAuthMethodIsNone(t *testing.T) {
 	t.Parallel()
 	for method, want := range map[string]bool{"": true, "client_secret_post": true, "none": false} {
 		w := httptest.NewRecorder()
@@ -129,7 +129,7 @@ func TestRegistrationGivesASecretUnlessTheClientWantsNone(t *testing.T) {
 	}
 }
 
-func TestAuthorizationRequests(t *testing.T) {
+func TestParseRequestValidatesAuthorizationParameters(t *testing.T) {
 	t.Parallel()
 	c := configuration(t, "client.example")
 	const notListed, noServer = "page: its redirect URI is not in", "page: its parameter resource"
@@ -175,7 +175,7 @@ func TestAuthorizationRequests(t *testing.T) {
 		"response_type=x&redirect_uri=https://a.example": notListed,
 	} {
 		var got string
-		switch r, err := oauth.ParseRequest(c, host, with(authorization(), change)); {
+		switch r, err := oauth.ParseRequest(c, host, withQuery(authorizationParams(), change)); {
 		case err != nil:
 			got = "page: " + err.Error()
 		case r.Refusal != nil:
@@ -190,7 +190,7 @@ func TestAuthorizationRequests(t *testing.T) {
 	}
 }
 
-func TestMetadataDocuments(t *testing.T) {
+func TestVerifyValidatesClientMetadataDocument(t *testing.T) {
 	t.Parallel()
 	documents := http.NewServeMux()
 	server := httptest.NewTLSServer(documents)
@@ -231,7 +231,7 @@ func TestMetadataDocuments(t *testing.T) {
 			})
 		}
 
-		r, err := oauth.ParseRequest(c, host, with(authorization(), "client_id="+server.URL+"/"+name))
+		r, err := oauth.ParseRequest(c, host, withQuery(authorizationParams(), "client_id="+server.URL+"/"+name))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -243,24 +243,24 @@ func TestMetadataDocuments(t *testing.T) {
 	}
 }
 
-type silent struct{}
+type hangingTransport struct{}
 
-func (silent) RoundTrip(r *http.Request) (*http.Response, error) {
+func (hangingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	<-r.Context().Done()
 	return nil, context.Cause(r.Context())
 }
 
-func TestAMetadataDocumentHasFiveSeconds(t *testing.T) {
+func TestMetadataFetchTimesOutAfterFiveSeconds(t *testing.T) {
 	t.Parallel()
 	r, err := oauth.ParseRequest(configuration(t, "client.example"), host,
-		with(authorization(), "client_id=https://client.example/c.json"))
+		withQuery(authorizationParams(), "client_id=https://client.example/c.json"))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		if _, err := r.Verify(t.Context(), &http.Client{Transport: silent{}}); err == nil ||
+		if _, err := r.Verify(t.Context(), &http.Client{Transport: hangingTransport{}}); err == nil ||
 			time.Since(began) != 5*time.Second {
 			t.Errorf("Verify with a hanging server returned after %s with error %v, want an error after 5s",
 				time.Since(began), err)
@@ -274,14 +274,14 @@ func parseToken(c *resource.Configuration, form string) (*oauth.TokenRequest, *o
 	return oauth.ParseTokenRequest(httptest.NewRecorder(), r, c, host)
 }
 
-func TestTokenRequests(t *testing.T) {
+func TestParseTokenRequestValidatesGrant(t *testing.T) {
 	t.Parallel()
 	c := configuration(t, "client.example")
 	signed := func(change func(*iapmeshv1.GrantToken)) string {
-		says := &iapmeshv1.GrantToken{SessionId: strings.Repeat("A", 26), Host: host, Route: "tickets",
+		claims := &iapmeshv1.GrantToken{SessionId: strings.Repeat("A", 26), Host: host, Route: "tickets",
 			ClientId: "iapmesh", RedirectUri: local, Challenge: oauth2.S256ChallengeFromVerifier(verifier)}
-		change(says)
-		token, err := signins.SignGrant("key", says)
+		change(claims)
+		token, err := signins.SignGrant("key", claims)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -289,7 +289,7 @@ func TestTokenRequests(t *testing.T) {
 	}
 
 	code, refresh := signed(func(*iapmeshv1.GrantToken) {}), signed(func(g *iapmeshv1.GrantToken) { g.Counter = 1 })
-	form := with(authorization(), "grant_type=authorization_code&code_verifier="+verifier+"&code="+code)
+	form := withQuery(authorizationParams(), "grant_type=authorization_code&code_verifier="+verifier+"&code="+code)
 	const invalid = "invalid_grant"
 	for change, want := range map[string]string{
 		"":                        "",
@@ -316,7 +316,7 @@ func TestTokenRequests(t *testing.T) {
 			g.Challenge = oauth2.S256ChallengeFromVerifier("a")
 		}): invalid,
 	} {
-		r, refusal := parseToken(c, with(form, change).Encode())
+		r, refusal := parseToken(c, withQuery(form, change).Encode())
 		if refusal == nil && (want != "" || r.Name() != "http://127.0.0.1/back") || refusal != nil && refusal.Code != want {
 			t.Errorf("token request with %.80s: got OAuth error %v, want error code %q (if empty, success for the client http://127.0.0.1/back)",
 				change, refusal, want)
@@ -328,7 +328,7 @@ func TestTokenRequests(t *testing.T) {
 // route's listed redirect URI.
 func FuzzRequests(f *testing.F) {
 	c := configuration(f, "client.example")
-	f.Add(authorization().Encode())
+	f.Add(authorizationParams().Encode())
 	f.Add(`{"redirect_uris":["` + local + `"]}`)
 
 	f.Fuzz(func(t *testing.T, text string) {

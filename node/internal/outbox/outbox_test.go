@@ -29,13 +29,13 @@ var errNoLeader = fault.New(fault.Unavailable, "no leader")
 
 // fakeLeader counts the requests that it accepts. The keys are "in ID" for a sign-in, "out ID" for a
 // sign-out, "renew ID", "consent ID" and "logout URI".
-type leader struct {
+type fakeLeader struct {
 	mu       sync.Mutex
 	refuse   func(request string) error
 	accepted map[string]int
 }
 
-func (l *leader) handle(request string) error {
+func (l *fakeLeader) handle(request string) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if err := l.refuse(request); err != nil {
@@ -45,23 +45,25 @@ func (l *leader) handle(request string) error {
 	return nil
 }
 
-func (l *leader) answer(err error) {
+func (l *fakeLeader) respondWith(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.refuse = func(string) error { return err }
 }
 
-func (l *leader) EndSession(_ context.Context, id, _, _ string) error { return l.handle("out " + id) }
+func (l *fakeLeader) EndSession(_ context.Context, id, _, _ string) error {
+	return l.handle("out " + id)
+}
 
-func (l *leader) KeepSignIn(_ context.Context, in *iapmeshv1.SignIn) error {
+func (l *fakeLeader) KeepSignIn(_ context.Context, in *iapmeshv1.SignIn) error {
 	return l.handle("in " + in.SessionId)
 }
 
-func (l *leader) EndConsent(_ context.Context, req *iapmeshv1.EndConsentRequest) error {
+func (l *fakeLeader) EndConsent(_ context.Context, req *iapmeshv1.EndConsentRequest) error {
 	return l.handle("consent " + req.Id)
 }
 
-func (l *leader) RenewSession(_ context.Context, id, _, got string) (*iapmeshv1.RenewSessionResponse, error) {
+func (l *fakeLeader) RenewSession(_ context.Context, id, _, got string) (*iapmeshv1.RenewSessionResponse, error) {
 	err := l.handle("renew " + id)
 	if err == nil && got != secret {
 		err = fault.New(fault.Unauthenticated, "wrong secret")
@@ -69,7 +71,7 @@ func (l *leader) RenewSession(_ context.Context, id, _, got string) (*iapmeshv1.
 	return &iapmeshv1.RenewSessionResponse{}, err
 }
 
-func (l *leader) ServeProvider(
+func (l *fakeLeader) ServeProvider(
 	_ context.Context, req *iapmeshv1.ServeProviderRequest,
 ) (*iapmeshv1.ServeProviderResponse, error) {
 	return &iapmeshv1.ServeProviderResponse{Status: 200}, l.handle("logout " + req.Uri)
@@ -80,15 +82,15 @@ type proxy struct {
 	*outbox.Outbox
 	t      *testing.T
 	cfg    outbox.Config
-	leader *leader
+	leader *fakeLeader
 }
 
 // withProxy runs a test in virtual time. The outbox stays in memory until the test calls useDisk.
 func withProxy(t *testing.T, test func(t *testing.T, p *proxy)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		p := &proxy{t: t, leader: &leader{accepted: map[string]int{}}}
-		p.leader.answer(errNoLeader)
+		p := &proxy{t: t, leader: &fakeLeader{accepted: map[string]int{}}}
+		p.leader.respondWith(errNoLeader)
 		p.cfg = outbox.Config{Leader: p.leader, Consents: p.leader}
 		p.restart()
 		test(t, p)
@@ -175,12 +177,12 @@ func TestEntriesAreEncryptedAndSurviveRestart(t *testing.T) {
 
 		for _, kind := range fault.Kinds() {
 			if kind != fault.NotFound && kind != fault.Unauthenticated { // these two kinds are final answers to some requests
-				p.leader.answer(fault.New(kind, "not now"))
+				p.leader.respondWith(fault.New(kind, "not now"))
 				p.runFor(time.Minute)
 			}
 		}
 
-		p.leader.answer(nil)
+		p.leader.respondWith(nil)
 		p.runFor(time.Minute)
 		p.wantAccepted(1, "in a", "out b", "out c", "consent d", "logout e")
 		p.wantAccepted(0, "out forged")
@@ -213,7 +215,7 @@ func TestFullOutboxRefusesOnlySignIns(t *testing.T) {
 		p.runFor(time.Millisecond)
 		p.wantAccepted(1, "out a", "logout 999")
 
-		p.leader.answer(nil)
+		p.leader.respondWith(nil)
 		p.runFor(time.Minute)
 		p.wantAccepted(1, "in 0", "in 9999")
 		p.wantAccepted(0, "in refused", "logout 1000")
@@ -252,7 +254,7 @@ func TestRejectedEntriesDoNotBlockOthersAndExpire(t *testing.T) {
 	}
 }
 
-func TestDamagedFilesDoNotAffectOthers(t *testing.T) {
+func TestDamagedFilesDoNotAffectIntactEntries(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		p.useDisk()
 		p.signOut("damaged", outbox.Queued)
@@ -267,16 +269,16 @@ func TestDamagedFilesDoNotAffectOthers(t *testing.T) {
 	})
 }
 
-func TestFailingDisk(t *testing.T) {
+func TestOutboxToleratesFailingDiskAndRecovers(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		p.useDisk()
 		p.must(os.Remove(p.cfg.Dir))
 
-		p.leader.answer(nil)
+		p.leader.respondWith(nil)
 		p.must(p.signIn("direct"))
 		p.wantAccepted(1, "in direct")
 
-		p.leader.answer(errNoLeader)
+		p.leader.respondWith(errNoLeader)
 		if p.signIn("lost") == nil {
 			t.Error("SignIn succeeded with neither a disk nor a leader, want an error")
 		}
@@ -300,7 +302,7 @@ func TestSignOutCoversPendingSignInsOfBrowser(t *testing.T) {
 		second := sessionid.Next(first)
 		p.must(errors.Join(p.signIn(second), p.signIn(stranger)))
 
-		p.leader.answer(nil)
+		p.leader.respondWith(nil)
 		p.signOut(first, outbox.Delivered)
 		p.wantAccepted(1, "out "+first, "out "+second)
 		p.wantAccepted(0, "out "+stranger)
@@ -325,7 +327,7 @@ func TestUsersDisconnectOnlyTheirOwnClients(t *testing.T) {
 func TestRunDeliversWhileStopping(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		p.must(p.signIn("a"))
-		p.leader.answer(nil)
+		p.leader.respondWith(nil)
 
 		stopped, stop := context.WithCancel(t.Context())
 		stop()
@@ -343,7 +345,7 @@ func TestCheckDoesNotAllocate(t *testing.T) {
 	})
 }
 
-func TestWarnsOnlyAboutEntryThatKeepsWaiting(t *testing.T) {
+func TestOutboxWarnsOnlyAboutLongPendingEntries(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		const warning = `level=WARN msg="the leader has not accepted an outbox entry yet"`
 		var log strings.Builder

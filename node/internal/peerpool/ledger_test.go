@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-func TestLedgerNeverVouchesForAReceivedTicket(t *testing.T) {
+func TestLedgerNeverReportsReceivedTicketAsUnseen(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l, random := NewLedger(), rand.New(rand.NewPCG(1, 2))

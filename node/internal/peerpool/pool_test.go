@@ -56,7 +56,7 @@ func TestWindowGrowsOnlyForFastDownloadsWithinBudget(t *testing.T) {
 }
 
 // getConcurrently sends count GET requests at the same instant and returns the responses.
-func (p *peer) together(count int, path string) []*http.Response {
+func (p *peer) getConcurrently(count int, path string) []*http.Response {
 	responses := make([]*http.Response, count)
 	var all sync.WaitGroup
 	for i := range responses {
@@ -71,7 +71,7 @@ func TestWindowGrowsForTheRightStreamOfASharedConnection(t *testing.T) {
 		p.largeMesh = true
 		p.warmUp()
 
-		for _, res := range p.together(3, "/endless") {
+		for _, res := range p.getConcurrently(3, "/endless") {
 			p.read(res, 4*mib)
 			advance(time.Second)
 
@@ -98,12 +98,12 @@ func TestDownloadsGetTheirOwnConnections(t *testing.T) {
 			}
 		},
 		"beside idle streams": func(p *peer) {
-			p.together(40, "/idle")
+			p.getConcurrently(40, "/idle")
 			advance(5 * time.Second)
 		},
 		"repeated in a large mesh": func(p *peer) {
 			p.largeMesh = true
-			for _, res := range p.together(8, "/endless") {
+			for _, res := range p.getConcurrently(8, "/endless") {
 				p.read(res, mib)
 				defer res.Body.Close()
 			}
@@ -115,7 +115,7 @@ func TestDownloadsGetTheirOwnConnections(t *testing.T) {
 				prepare(p)
 
 				used := map[string]bool{}
-				for _, res := range p.together(8, "/endless") {
+				for _, res := range p.getConcurrently(8, "/endless") {
 					p.read(res, mib/8)
 					used[res.Header.Get("Conn")] = true
 				}
@@ -124,7 +124,7 @@ func TestDownloadsGetTheirOwnConnections(t *testing.T) {
 				}
 
 				advance(2 * p.rtt)
-				for _, res := range p.together(20, "/") {
+				for _, res := range p.getConcurrently(20, "/") {
 					if used[res.Header.Get("Conn")] {
 						t.Fatal("a small request shares a connection with a download, want a separate connection")
 					}
@@ -141,7 +141,7 @@ func TestSmallRequestsDoNotWaitForExtraConnections(t *testing.T) {
 		p.largeMesh = false // so that the next request starts opening extra connections
 
 		began := time.Now()
-		p.together(60, "/")
+		p.getConcurrently(60, "/")
 		if took := time.Since(began); took != p.rtt {
 			t.Errorf("60 concurrent small requests took %s, want one round trip (%v)", took, p.rtt)
 		}
@@ -220,7 +220,7 @@ func TestTunnelsOpenInOneRoundTrip(t *testing.T) {
 	})
 }
 
-func TestTunnelRedialsInsteadOfUsingAnEndedSpare(t *testing.T) {
+func TestTunnelRedialsInsteadOfUsingClosedSpareConnection(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(*peer){
 		"draining": func(p *peer) { p.draining.Store(true) },
@@ -247,7 +247,7 @@ func TestTunnelRedialsInsteadOfUsingAnEndedSpare(t *testing.T) {
 	}
 }
 
-func TestSparesOfAVanishedPeerAreDropped(t *testing.T) {
+func TestSpareConnectionsToVanishedPeerAreDropped(t *testing.T) {
 	t.Parallel()
 	for name, notice := range map[string]func(*peer){
 		"by HTTP/2 pings": func(*peer) { advance(22 * time.Second) },
@@ -273,7 +273,7 @@ func TestSparesOfAVanishedPeerAreDropped(t *testing.T) {
 	}
 }
 
-func TestExtraConnectionsEndWithTheTraffic(t *testing.T) {
+func TestExtraConnectionsCloseWhenTrafficStops(t *testing.T) {
 	withPeer(t, func(t *testing.T, p *peer) {
 		expect := func(when string, want int64) {
 			t.Helper()
@@ -322,7 +322,7 @@ func TestSmallRequestsOpenNoExtraConnections(t *testing.T) {
 			withPeer(t, func(t *testing.T, p *peer) {
 				prepare(p)
 				p.warmUp()
-				p.together(20, "/")
+				p.getConcurrently(20, "/")
 
 				if n := p.dials.Load(); n != 1 {
 					t.Errorf("dial count = %d, want 1", n)
@@ -382,7 +382,7 @@ func TestUnreadResponseBytesAreCharged(t *testing.T) {
 			}
 		}
 
-		p.together(20, "/idle")
+		p.getConcurrently(20, "/idle")
 		expect("for quiet streams", 0)
 
 		stream := p.send("app", p.request("/burst").WithContext(context.WithValue(t.Context(), streamKey{}, true)))
@@ -390,7 +390,7 @@ func TestUnreadResponseBytesAreCharged(t *testing.T) {
 		p.read(stream, mib/2)
 		expect("after the client has caught up", 0)
 
-		downloads := p.together(2, "/endless")
+		downloads := p.getConcurrently(2, "/endless")
 		expect("for two stalled downloads", 2*mib)
 		third := p.get("/endless")
 		expect("after a third download was shed", 2*mib)

@@ -190,10 +190,10 @@ func (p *peer) sever() {
 	close(old)
 }
 
-func TestRetryAvoidsOtherForgottenLanes(t *testing.T) {
+func TestRetryAvoidsOtherConnectionsResetByFirewall(t *testing.T) {
 	withPeer(t, func(t *testing.T, p *peer) {
 		p.warmUp()
-		p.together(20, "/idle")
+		p.getConcurrently(20, "/idle")
 		advance(time.Second)
 		p.forgotten.Store(p.dials.Load())
 
@@ -204,7 +204,7 @@ func TestRetryAvoidsOtherForgottenLanes(t *testing.T) {
 }
 
 // A proxy behind NAT provides only a few connections at a time, so the test limits concurrent dials.
-func TestBurstOnDeadLanesIsRetried(t *testing.T) {
+func TestRequestBurstOnDeadConnectionsIsRetried(t *testing.T) {
 	t.Parallel()
 	for _, largeMesh := range []bool{false, true} {
 		t.Run(fmt.Sprint("large mesh: ", largeMesh), func(t *testing.T) {
@@ -266,7 +266,7 @@ func TestRetryDoesNotWaitForPausedClient(t *testing.T) {
 
 // After a dial error, node/upstream sends the request to another proxy, so the pool may return one only
 // while the body is still unread.
-func TestDialErrorOnlyWithUnreadBody(t *testing.T) {
+func TestDialErrorIsReturnedOnlyWhileBodyIsUnread(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		kind    requestKind

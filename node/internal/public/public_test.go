@@ -105,7 +105,7 @@ func TestPublicMeansAllowedForEveryAnonymousClient(t *testing.T) {
 }
 
 // This test counts allocations, so it is not parallel.
-func TestProtectedRouteCostsNoAllocation(t *testing.T) {
+func TestNeverDoesNotAllocateForProtectedRoute(t *testing.T) {
 	config := compile("allow: [{authenticated: true}]")
 	checker, route := public.NewChecker(config), config.Route("site")
 

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/quietlog"
 )
 
-func TestARepeatedMessageIsWrittenOnceAMinute(t *testing.T) {
+func TestRepeatedMessageIsLoggedOncePerMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		log := quietlog.New(slog.New(slog.NewTextHandler(&out, &slog.HandlerOptions{Level: slog.LevelDebug})))
@@ -42,7 +42,7 @@ func TestARepeatedMessageIsWrittenOnceAMinute(t *testing.T) {
 	})
 }
 
-func TestAStrangerCannotFillTheLog(t *testing.T) {
+func TestFloodOfDistinctMessagesIsRateLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		log := quietlog.New(slog.New(slog.NewTextHandler(&out, nil)))

@@ -14,7 +14,7 @@ const values = 2000
 
 func item(n int) ranked.Item[int] { return ranked.Item[int]{Rank: uint64(n / 7), Value: n} }
 
-func check(t *testing.T, set *ranked.Set[int], want []int) {
+func checkSetContents(t *testing.T, set *ranked.Set[int], want []int) {
 	t.Helper()
 	if got := slices.Collect(set.All()); !slices.Equal(got, want) || set.Len() != len(want) {
 		t.Fatalf("the set has Len %d and values %v, want values %v", set.Len(), got, want)
@@ -66,7 +66,7 @@ func TestSetAndItsClonesMatchAMap(t *testing.T) {
 	}
 
 	for clone, want := range clones {
-		check(t, clone, want)
+		checkSetContents(t, clone, want)
 	}
 }
 

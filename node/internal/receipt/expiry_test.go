@@ -44,7 +44,7 @@ func TestNewLeaderGivesReceiptsAFullLifetime(t *testing.T) {
 	}
 }
 
-func TestOldestReceiptsMakeRoom(t *testing.T) {
+func TestOldestReceiptsAreEvictedOverLimit(t *testing.T) {
 	t.Parallel()
 
 	for name, tc := range map[string]struct{ count, size, left int }{

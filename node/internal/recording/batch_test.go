@@ -11,10 +11,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
-func TestLaterSharesTheNextSync(t *testing.T) {
+func TestDeferredEventsAreWrittenWithNextSync(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := &permit{ctx: t.Context()}
+		p := &fakePermit{ctx: t.Context()}
 		r := recording.New(p)
 
 		_ = r.Event("statement", nil)
@@ -31,10 +31,10 @@ func TestLaterSharesTheNextSync(t *testing.T) {
 	})
 }
 
-func TestOnlyTheBudgetSlowsEvents(t *testing.T) {
+func TestEventsAreThrottledOnlyByByteBudget(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := &permit{ctx: t.Context()}
+		p := &fakePermit{ctx: t.Context()}
 		r := recording.New(p)
 		statement := func() recording.Event {
 			return recording.Event{Detail: map[string]string{"event": "statement", "sql": strings.Repeat("\x01", 1000)}}

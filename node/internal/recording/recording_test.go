@@ -15,7 +15,7 @@ import (
 )
 
 // fakePermit stores recorded events in memory. Its zero value records session content too.
-type permit struct {
+type fakePermit struct {
 	ctx       context.Context
 	noContent bool
 	err       error
@@ -25,15 +25,15 @@ type permit struct {
 	wait      time.Duration // the budget delay that Spend returns
 }
 
-func (p *permit) Context() context.Context { return p.ctx }
-func (p *permit) RecordsContent() bool     { return !p.noContent }
+func (p *fakePermit) Context() context.Context { return p.ctx }
+func (p *fakePermit) RecordsContent() bool     { return !p.noContent }
 
-func (p *permit) Spend(bytes int) time.Duration {
+func (p *fakePermit) Spend(bytes int) time.Duration {
 	p.spent += bytes
 	return p.wait
 }
 
-func (p *permit) Record(events ...gate.Event) error {
+func (p *fakePermit) Record(events ...gate.Event) error {
 	var all []string
 	for _, e := range events {
 		all = append(all, strings.TrimSpace(fmt.Sprint(e.Detail["piece"], " ", e.Detail["event"], " ",
@@ -44,16 +44,16 @@ func (p *permit) Record(events ...gate.Event) error {
 	return p.err
 }
 
-func (p *permit) want(t *testing.T, syncs ...string) {
+func (p *fakePermit) want(t *testing.T, syncs ...string) {
 	t.Helper()
 	if got, want := strings.Join(p.syncs, "; "), strings.Join(syncs, "; "); got != want {
 		t.Errorf("recorded events:\n%s\nwant:\n%s", got, want)
 	}
 }
 
-func TestOutputIsCutIntoNumberedPieces(t *testing.T) {
+func TestOutputIsSplitIntoNumberedPieces(t *testing.T) {
 	t.Parallel()
-	p := &permit{ctx: t.Context()}
+	p := &fakePermit{ctx: t.Context()}
 	r := recording.New(p)
 	long := strings.Repeat("€\xff", 2500)
 	out := r.Output(true)
@@ -75,7 +75,7 @@ func TestOutputIsCutIntoNumberedPieces(t *testing.T) {
 
 func TestWithoutContentOnlyEventsAreRecorded(t *testing.T) {
 	t.Parallel()
-	p := &permit{noContent: true}
+	p := &fakePermit{noContent: true}
 	r := recording.New(p)
 
 	fmt.Fprint(r.Output(true), "$ ")
@@ -88,10 +88,10 @@ func TestWithoutContentOnlyEventsAreRecorded(t *testing.T) {
 	p.want(t, "1 command 0")
 }
 
-func TestOnlyTheBeginningIsKeptWithoutATerminal(t *testing.T) {
+func TestNonTerminalContentIsTruncatedAt64KiB(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := &permit{ctx: t.Context()}
+		p := &fakePermit{ctx: t.Context()}
 		out := recording.New(p).Output(false)
 		for _, size := range []int{64 << 10, 1, 1 << 20} {
 			if n, err := out.Write(make([]byte, size)); n != size || err != nil {
@@ -102,23 +102,23 @@ func TestOnlyTheBeginningIsKeptWithoutATerminal(t *testing.T) {
 			t.Errorf("recorded output events = %q, want 64 KiB of content, then a second sync with \"9 cut 0\"", p.syncs)
 		}
 
-		p = &permit{ctx: t.Context()}
+		p = &fakePermit{ctx: t.Context()}
 		_ = recording.Values(p, recording.NamedValue{Name: "arguments", Data: make([]byte, 1<<20)})
 		if len(p.content) != 64<<10 || !strings.HasSuffix(p.syncs[0], "8 arguments 8192, 9 cut 0 true") {
 			t.Errorf("recorded argument events = %q, want 64 KiB of content in 8 pieces, then a final cut event", p.syncs)
 		}
 
-		p = &permit{ctx: t.Context()}
+		p = &fakePermit{ctx: t.Context()}
 		_ = recording.Values(p, recording.NamedValue{Name: "arguments", Data: []byte("{}")})
 		p.want(t, "1 arguments 2 true")
 	})
 }
 
-func TestOutputIsSlowed(t *testing.T) {
+func TestTerminalOutputIsRateLimited(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancelCause(t.Context())
-		p := &permit{ctx: ctx}
+		p := &fakePermit{ctx: ctx}
 		out := recording.New(p).Output(true)
 		seconds := func(times, size int) float64 {
 			time.Sleep(time.Second)
@@ -142,9 +142,9 @@ func TestOutputIsSlowed(t *testing.T) {
 	})
 }
 
-func TestNothingPassesAfterAMissingRecord(t *testing.T) {
+func TestOutputKeepsFailingAfterRecordingFailure(t *testing.T) {
 	t.Parallel()
-	p := &permit{err: gate.ErrNotRecorded}
+	p := &fakePermit{err: gate.ErrNotRecorded}
 	out := recording.New(p).Output(true)
 	for range 2 {
 		if n, err := out.Write([]byte("a")); n != 0 || !errors.Is(err, gate.ErrNotRecorded) {

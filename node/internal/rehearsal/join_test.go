@@ -22,7 +22,7 @@ type deployment struct {
 	inline   bool
 }
 
-func TestJoinKeyIsComparedWithTheView(t *testing.T) {
+func TestJoinPlanChecksKeyAgainstReplicatedState(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 	secret := must.Get(keyring.GenerateKey([32]byte{1}, nil))

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/rehearsal"
 )
 
-func TestVaultToken(t *testing.T) {
+func TestVaultTokenIsRenewedAndWarnsNearMaxTTL(t *testing.T) {
 	t.Parallel()
 	const never = 1000 * day
 

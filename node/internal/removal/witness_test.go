@@ -64,7 +64,7 @@ func (f *fixture) want(when string, inGossip map[string]bool, want *iapmeshv1.Re
 	}
 }
 
-func TestAnnouncedProxyIsReportedFromRemovalUntilItIsSilent(t *testing.T) {
+func TestRemovedProxyIsReportedUntilItStopsServing(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, keyring.RoleProxy)
 	f.request(serving)

@@ -27,15 +27,15 @@ type link struct {
 	down  chan *iapmeshv1.ReportResponse
 	ended chan error
 
-	mu           sync.Mutex
-	old, deaf    bool // old: the leader runs release 0.3; unresponsive: the leader sends no responses
-	expander     report.Expander
-	whole, brief int
-	sessions     uint64
-	index        uint64
-	offset       time.Duration
-	leader       string
-	changed      chan struct{}
+	mu                sync.Mutex
+	old, unresponsive bool // old: the leader runs release 0.3; unresponsive: the leader sends no responses
+	expander          report.Expander
+	whole, brief      int
+	sessions          uint64
+	index             uint64
+	offset            time.Duration
+	leader            string
+	changed           chan struct{}
 }
 
 func connect(t *testing.T, old, control bool) *link {
@@ -44,19 +44,19 @@ func connect(t *testing.T, old, control bool) *link {
 	r := report.Reporter{
 		Control: control, Nodes: func() int { return 0 },
 		Describe: func() (r *iapmeshv1.NodeReport) {
-			l.do(func() { r = l.describe() })
+			l.withLock(func() { r = l.describe() })
 			return r
 		},
 		Changed: func() (c <-chan struct{}) {
-			l.do(func() { c = l.changed })
+			l.withLock(func() { c = l.changed })
 			return c
 		},
 		Leader: func() (id string) {
-			l.do(func() { id = l.leader })
+			l.withLock(func() { id = l.leader })
 			return id
 		},
 		Now: func() (now time.Time) {
-			l.do(func() { now = time.Now().Add(l.offset) })
+			l.withLock(func() { now = time.Now().Add(l.offset) })
 			return now
 		},
 		Answered: func(_ time.Time, _ *iapmeshv1.NodeReport, answer *iapmeshv1.ReportResponse) {
@@ -71,7 +71,7 @@ func connect(t *testing.T, old, control bool) *link {
 	return l
 }
 
-func (l *link) do(f func()) {
+func (l *link) withLock(f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	f()
@@ -108,7 +108,7 @@ func (l *link) Send(req *iapmeshv1.ReportRequest) error {
 		got.Version = "shortened by the leader"
 	}
 
-	if !l.deaf {
+	if !l.unresponsive {
 		l.down <- &iapmeshv1.ReportResponse{Pong: &iapmeshv1.Pong{LeaderId: "a"}, TakesBrief: !l.old}
 	}
 	return nil
@@ -140,30 +140,30 @@ func (l *link) expect(when string, after time.Duration, whole, brief int) {
 	l.whole, l.brief = 0, 0
 }
 
-func TestWhenANodeReports(t *testing.T) {
+func TestReporterSendsFullOrBriefReportsAsNeeded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connect(t, false, false)
 		l.expect("idle", time.Minute, 0, 12)
 
-		l.do(func() { l.sessions++ })
+		l.withLock(func() { l.sessions++ })
 		l.expect("after a change", time.Second, 1, 0)
 
-		l.do(func() {
+		l.withLock(func() {
 			l.index++
 			close(l.changed)
 			l.changed = make(chan struct{})
 		})
 		l.expect("after a commit", 0, 0, 1)
 
-		l.do(func() { l.index++ })
+		l.withLock(func() { l.index++ })
 		l.expect("after a commit that came with a tick", time.Second, 0, 1)
 
 		l.down <- &iapmeshv1.ReportResponse{Prompt: true}
 		l.expect("after a prompt", 0, 0, 1)
 
 		for _, step := range []time.Duration{time.Minute, -time.Hour} {
-			l.do(func() { l.offset += step })
+			l.withLock(func() { l.offset += step })
 			l.expect("after a step of the clock", time.Second, 0, 1)
 		}
 		l.expect("idle again", 4*time.Second, 0, 0)
@@ -173,7 +173,7 @@ func TestWhenANodeReports(t *testing.T) {
 	})
 }
 
-func TestAnIdleNodeNoticesThatItsLeaderIsGone(t *testing.T) {
+func TestIdleNodeDetectsLossOfLeader(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		happens func(*link)
@@ -183,14 +183,14 @@ func TestAnIdleNodeNoticesThatItsLeaderIsGone(t *testing.T) {
 		"the stream ends": {func(l *link) { close(l.down) }, 0, func(err error) bool { return errors.Is(err, io.EOF) }},
 		"another one leads": {func(l *link) { l.leader = "b" }, report.LookEvery,
 			func(err error) bool { return fault.Is(err, fault.Unavailable) }},
-		"no answer": {func(l *link) { l.deaf = true }, report.IdleEvery + report.AnswerWithin,
+		"no answer": {func(l *link) { l.unresponsive = true }, report.IdleEvery + report.AnswerWithin,
 			func(err error) bool { return errors.Is(err, context.Canceled) }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				l, began := connect(t, false, false), time.Now()
-				l.do(func() { tc.happens(l) })
+				l.withLock(func() { tc.happens(l) })
 				if err := <-l.ended; !tc.is(err) || time.Since(began) != tc.after {
 					t.Errorf("Run returned after %v with error %v, want this case's error after %v",
 						time.Since(began), err, tc.after)
@@ -200,7 +200,7 @@ func TestAnIdleNodeNoticesThatItsLeaderIsGone(t *testing.T) {
 	}
 }
 
-func TestABriefReportNeedsAWholeOneBeforeIt(t *testing.T) {
+func TestExpandRejectsBriefReportWithoutPriorFullReport(t *testing.T) {
 	t.Parallel()
 	var e report.Expander
 	if _, err := e.Expand(&iapmeshv1.ReportRequest{Brief: &iapmeshv1.BriefReport{}}); !fault.Is(err, fault.Invalid) {

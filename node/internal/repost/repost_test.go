@@ -132,7 +132,7 @@ func FuzzRead(f *testing.F) {
 	})
 }
 
-func TestReadRefuses(t *testing.T) {
+func TestReadRejectsUnsupportedForms(t *testing.T) {
 	t.Parallel()
 	header := func(name, value string) func(*http.Request) {
 		return func(r *http.Request) { r.Header.Set(name, value) }
@@ -184,7 +184,7 @@ func TestPageIsASCII(t *testing.T) {
 	}
 }
 
-func TestBudget(t *testing.T) {
+func TestBudgetLimitsFormsPerSourceAndInTotal(t *testing.T) {
 	t.Parallel()
 	var budget repost.Budget
 	var releases []func()

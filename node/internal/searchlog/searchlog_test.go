@@ -48,7 +48,7 @@ func TestLongValuesDoNotDisplaceOtherFields(t *testing.T) {
 	}
 }
 
-func TestLateRecordSaysWhenTheSearchBegan(t *testing.T) {
+func TestDelayedRecordIncludesSearchStartTime(t *testing.T) {
 	t.Parallel()
 	s := Search{Time: time.Unix(0, 0)}
 	for delay, want := range map[time.Duration]string{time.Second: "", time.Hour: "1970-01-01T00:00:00Z"} {
@@ -58,7 +58,7 @@ func TestLateRecordSaysWhenTheSearchBegan(t *testing.T) {
 	}
 }
 
-func TestMerger(t *testing.T) {
+func TestMergerRecordsEachSearchOnce(t *testing.T) {
 	t.Parallel()
 	var merger Merger
 	for _, step := range []struct {
@@ -128,7 +128,7 @@ func (q *testQueue) search(filter string) {
 	})
 }
 
-func TestQueueIsBoundedAndCountsWhatItDrops(t *testing.T) {
+func TestQueueIsBoundedAndCountsDroppedRecords(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		q := startQueue(t)

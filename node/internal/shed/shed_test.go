@@ -25,7 +25,7 @@ func fill(l *shed.Limiter, route *shed.Route) (slots []shed.Slot) {
 	return slots
 }
 
-func TestLimitOfOneRoute(t *testing.T) {
+func TestSingleRouteIsLimitedByMemoryAndFiles(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		files, live int64

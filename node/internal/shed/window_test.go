@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/shed"
 )
 
-func TestWindowsHaveTheirOwnShare(t *testing.T) {
+func TestFlowControlWindowsHaveSeparateMemoryShare(t *testing.T) {
 	t.Parallel()
 	const share = room * cost / 8
 	l := newLimiter(1e6, share)
@@ -23,7 +23,7 @@ func TestWindowsHaveTheirOwnShare(t *testing.T) {
 	}
 }
 
-func TestNoWindowUnderPressure(t *testing.T) {
+func TestReserveWindowFailsUnderMemoryPressure(t *testing.T) {
 	t.Parallel()
 	if newLimiter(1e6, room*cost/2).ReserveWindow(1) {
 		t.Error("ReserveWindow succeeded while half of the memory is live, want it refused")

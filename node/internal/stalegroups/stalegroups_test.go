@@ -48,7 +48,7 @@ func ana() *identity.Identity {
 		GroupsAmong: configuration().Policy.GroupsAmong("okta", true, false, false)}
 }
 
-func TestTemporaryGroups(t *testing.T) {
+func TestStaleGroupsAreDetectedForTemporaryGroups(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		from, to             string
@@ -103,7 +103,7 @@ func TestHidesRestriction(t *testing.T) {
 	}
 }
 
-func TestFindings(t *testing.T) {
+func TestFindingsListRoutesAffectedByStaleGroups(t *testing.T) {
 	t.Parallel()
 	before, next := configuration(), configuration("okta/finance", "okta/new")
 	upgraded, withoutHashes := []string{feature.PartialGroups}, before.Policy.GroupsDigest("okta")

@@ -85,7 +85,7 @@ func (f *follower) relay() *statusrelay.Relay {
 	})
 }
 
-func TestFollowerAnswer(t *testing.T) {
+func TestFollowerRelaysStatusOrFallsBackWithoutLeader(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		follower follower

@@ -38,7 +38,7 @@ func keyringWith(secrets ...secret) *keyring.Snapshot {
 	return keyring.NewSnapshot(store.Revision{}, contents)
 }
 
-func TestReviewWrite(t *testing.T) {
+func TestReviewWriteWarnsAboutCertificateSecretMistakes(t *testing.T) {
 	t.Parallel()
 	const global = keyring.GroupProxies
 

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/tasklog"
 )
 
-func TestOnlyTaskThatKeepsFailingWarns(t *testing.T) {
+func TestOnlyPersistentlyFailingTaskLogsWarning(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var out strings.Builder

@@ -92,7 +92,7 @@ func TestRegionsAndQuantilesAddUp(t *testing.T) {
 	}
 }
 
-func TestMissingDataIsAGap(t *testing.T) {
+func TestIntervalsWithMissingDataAreIncomplete(t *testing.T) {
 	t.Parallel()
 	joined, left, behindNAT := proxy("restarted", "eu"), proxy("left", "eu"), proxy("nat", "eu")
 	joined.EnrolledAt = at(20)

@@ -12,7 +12,7 @@ import (
 
 // The warnings that this package produces need a leader, so they are tested in node/control.
 
-func TestEveryFieldOfAProviderSaysWhetherItChangesIDs(t *testing.T) {
+func TestEffectsTableCoversEveryIdentityProviderField(t *testing.T) {
 	t.Parallel()
 	count := 0
 
@@ -44,7 +44,7 @@ func TestEveryFieldOfAProviderSaysWhetherItChangesIDs(t *testing.T) {
 	}
 }
 
-func TestWhomAPolicyKeepsOut(t *testing.T) {
+func TestDeniedByFindsUsersThatPolicyExcludes(t *testing.T) {
 	t.Parallel()
 	const all, eve = "(principal, action, resource) ", `User::"corp/eve"`
 	for cedar, want := range map[string]bool{

@@ -21,11 +21,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-type secret string
+type fixedSecret string
 
-func (s secret) Open(*keyring.Snapshot, string, string) ([]byte, error) { return []byte(s + "\n"), nil }
+func (s fixedSecret) Open(*keyring.Snapshot, string, string) ([]byte, error) {
+	return []byte(s + "\n"), nil
+}
 
-func TestMessages(t *testing.T) {
+func TestMessageFormatsForSlackAndTeams(t *testing.T) {
 	t.Parallel()
 	const link = "https://auth.example.com:8443/.iapmesh/requests/1f"
 	slack := func(text string) string {
@@ -71,7 +73,7 @@ func TestMessages(t *testing.T) {
 	}
 }
 
-func TestResultHasNoPartOfTheURL(t *testing.T) {
+func TestFailureReasonDoesNotLeakWebhookURL(t *testing.T) {
 	t.Parallel()
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch {
@@ -107,7 +109,7 @@ func TestResultHasNoPartOfTheURL(t *testing.T) {
 		"https:///T0PSECRET":                                                  noURL,
 		strings.Replace(chat.URL, "127.0.0.1", "localhost", 1) + "/T0PSECRET": noURL,
 	} {
-		to := open(secret(address), nil, resource.Webhook{Secret: "chat"})
+		to := open(fixedSecret(address), nil, resource.Webhook{Secret: "chat"})
 		if got := to.post(t.Context(), client, nil, time.Now).reason; got != want {
 			t.Errorf("post to %s: failure reason = %q, want %q", address, got, want)
 		}
@@ -120,7 +122,7 @@ const (
 		"?api-version=2016-06-01&sv=1.0&sig=T0P%2BSECRET_Xq7"
 )
 
-func TestReceiverText(t *testing.T) {
+func TestReceiverTextIsSanitizedAndRedactsURL(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ address, body, want string }{
 		{slackURL, "channel_is_archived\n", "channel_is_archived"},

@@ -30,10 +30,10 @@ func TestIngressKeepsItsAddressWhileItHasRoutes(t *testing.T) {
 				f.settle()
 
 				test.cause(f)
-				f.pass(2 * time.Minute)
+				f.advance(2 * time.Minute)
 				f.stop()
 				f.start()
-				f.pass(2 * time.Minute)
+				f.advance(2 * time.Minute)
 				f.wantReport("orders", test.reason, "")
 				if f.statusWrites != 1 {
 					t.Errorf("status writes = %d, want only the initial one", f.statusWrites)
@@ -51,7 +51,7 @@ func TestIngressKeepsItsAddressWhileTheProxiesHaveNone(t *testing.T) {
 
 		f.annotate("invalid", "alow: []")
 		f.proxyIP = "None"
-		f.pass(2 * time.Minute)
+		f.advance(2 * time.Minute)
 		if f.statusWrites != 2 {
 			t.Errorf("status writes = %d, want only the initial one for each of the 2 Ingresses", f.statusWrites)
 		}

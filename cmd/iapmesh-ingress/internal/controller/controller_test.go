@@ -26,15 +26,15 @@ func TestIdleTimeAndRestartsWriteNothing(t *testing.T) {
 		f.wantReport("orders", "Published", "in force on 3 nodes")
 		f.wantReport("broken", "Invalid", "has no routes")
 
-		f.pass(10 * time.Minute)
+		f.advance(10 * time.Minute)
 		f.stop()
 		f.start()
-		f.pass(10 * time.Minute)
+		f.advance(10 * time.Minute)
 		if got, want := f.writes(), "1 commits, 1 status writes, 2 Events"; got != want {
 			t.Errorf("writes after a restart = %s, want %s", got, want)
 		}
 
-		f.pass(30 * time.Minute)
+		f.advance(30 * time.Minute)
 		if got, want := f.writes(), "1 commits, 1 status writes, 3 Events"; got != want {
 			t.Errorf("writes after 30 more minutes = %s, want %s: the Warning must be repeated before it expires", got, want)
 		}
@@ -63,13 +63,13 @@ func TestInvalidEditFailsClosed(t *testing.T) {
 	}
 }
 
-func TestRefusedIngressBlocksNoOther(t *testing.T) {
+func TestRefusedIngressDoesNotBlockOthers(t *testing.T) {
 	simulate(t, func(t *testing.T, f *fixture) {
 		for i := range 16 {
 			f.create(fmt.Sprint("app", i), fmt.Sprint("app", i))
 		}
 		f.annotate("app5", unknownSchedule)
-		f.pass(4 * time.Minute)
+		f.advance(4 * time.Minute)
 
 		f.wantReport("app5", "Invalid", "office")
 		if len(f.config.Routes) != 15 || f.refusals != 5 {
@@ -95,7 +95,7 @@ func TestFullZoneAdmitsOldestIngresses(t *testing.T) {
 		f.wantReport("a", "Invalid", "max_routes")
 
 		f.store(shopZone)
-		f.pass(31 * time.Second)
+		f.advance(31 * time.Second)
 		f.wantReport("a", "Published", "")
 	})
 }
@@ -136,7 +136,7 @@ func TestIngressesCanSwapHosts(t *testing.T) {
 	})
 }
 
-func TestHandoverDoesNotCloseTheReceiver(t *testing.T) {
+func TestHostHandoverDoesNotCloseReceivingIngress(t *testing.T) {
 	simulate(t, func(_ *testing.T, f *fixture) {
 		f.create("new", "preview")
 		f.create("old", "live")
@@ -171,14 +171,14 @@ func TestUndeletableRouteIsClosed(t *testing.T) {
 				f.store(policyAbout(f.route("orders")))
 
 				cause(f)
-				f.pass(time.Hour)
+				f.advance(time.Hour)
 				f.wantRoute("orders", "closed")
 				if f.commits != 2 {
 					t.Errorf("commits = %d, want 2", f.commits)
 				}
 
 				f.store(provider, "Policy/open")
-				f.pass(31 * time.Second)
+				f.advance(31 * time.Second)
 				f.wantRoute("orders", "none")
 			})
 		})
@@ -211,7 +211,7 @@ func TestConcurrentManualEditIsReverted(t *testing.T) {
 			return nil
 		}
 		f.annotate("orders", onlyLeads)
-		f.pass(1500 * time.Millisecond)
+		f.advance(1500 * time.Millisecond)
 		f.wantRoute("orders", "orders for okta/leads")
 	})
 }
@@ -222,7 +222,7 @@ func TestFailedListDeletesNothing(t *testing.T) {
 		f.settle()
 
 		f.clusterErr = errors.New("connection refused")
-		f.pass(time.Hour)
+		f.advance(time.Hour)
 		f.wantRoute("orders", "orders for okta/shop")
 		if err := f.controller.Ready(); !errors.Is(err, f.clusterErr) {
 			t.Errorf("Ready() = %v, want the error from listing the cluster", err)
@@ -249,12 +249,12 @@ func TestOutageAffectsOnlyEditedIngresses(t *testing.T) {
 
 				outage(f, true)
 				f.annotate("orders", onlyLeads)
-				f.pass(10 * time.Minute)
+				f.advance(10 * time.Minute)
 				f.wantReport("orders", "NotSynced", text)
 				f.wantReport("cart", "Published", "")
 
 				outage(f, false)
-				f.pass(time.Minute)
+				f.advance(time.Minute)
 				f.wantRoute("orders", "orders for okta/leads")
 				f.wantReport("orders", "Published", "")
 				if len(f.events) != 4 || f.controller.Ready() != nil {
@@ -274,7 +274,7 @@ func TestStartDuringOutageWarnsButKeepsAddresses(t *testing.T) {
 		f.annotate("orders", onlyLeads)
 		f.meshErr = errors.New("no leader")
 		f.start()
-		f.pass(10 * time.Minute)
+		f.advance(10 * time.Minute)
 		if len(f.events) != 2 || f.events[1].Reason != "NotSynced" || f.statusWrites != 1 {
 			t.Errorf("writes = %s, want one NotSynced Event and no further status write", f.writes())
 		}
@@ -293,7 +293,7 @@ func TestStatusBacklogDoesNotDelayChanges(t *testing.T) {
 		f.settle()
 		f.wantRoute("app7", "app7 for okta/leads")
 
-		f.pass(time.Minute)
+		f.advance(time.Minute)
 		if f.statusWrites != 50 {
 			t.Errorf("status writes = %d, want 50", f.statusWrites)
 		}
@@ -322,12 +322,12 @@ func TestStatusBacklogIsWrittenInOrder(t *testing.T) {
 		for i := range 4 {
 			f.create(fmt.Sprint("early", i), fmt.Sprint("early", i))
 		}
-		f.pass(1500 * time.Millisecond)
+		f.advance(1500 * time.Millisecond)
 
 		for i := range 20 {
 			f.create(fmt.Sprint("late", i), fmt.Sprint("late", i))
 		}
-		f.pass(12 * time.Second)
+		f.advance(12 * time.Second)
 		for i := range 4 {
 			f.wantReport(fmt.Sprint("early", i), "Published", "")
 		}

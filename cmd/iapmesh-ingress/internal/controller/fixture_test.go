@@ -108,13 +108,13 @@ func (f *fixture) start() {
 }
 
 // advance advances the fake clock by d, and waits until the controller is idle.
-func (f *fixture) pass(d time.Duration) {
+func (f *fixture) advance(d time.Duration) {
 	f.turn.Add(1)
 	time.Sleep(d)
 	synctest.Wait()
 }
 
-func (f *fixture) settle() { f.pass(4500 * time.Millisecond) }
+func (f *fixture) settle() { f.advance(4500 * time.Millisecond) }
 
 // create adds an Ingress for HOST.shop.example.com.
 func (f *fixture) create(name, host string) {

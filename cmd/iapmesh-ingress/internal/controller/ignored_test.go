@@ -20,19 +20,19 @@ func TestForeignRestrictionIsReportedUntilRemoved(t *testing.T) {
 
 		f.stop()
 		f.start()
-		f.pass(31 * time.Minute)
+		f.advance(31 * time.Minute)
 		if got, want := f.writes(), "1 commits, 1 status writes, 4 Events"; got != want {
 			t.Errorf("writes = %s, want %s: the Warning must be repeated once", got, want)
 		}
 		f.wantReport("orders", "AnnotationIgnored", key)
 
 		f.edit("orders", func(ing *networkingv1.Ingress) { delete(ing.Annotations, key) })
-		f.pass(time.Hour)
+		f.advance(time.Hour)
 		f.wantReport("orders", "Published", "")
 	})
 }
 
-func TestSolverDoesNotCloseAnApplication(t *testing.T) {
+func TestACMESolverIngressDoesNotCloseApplication(t *testing.T) {
 	const challenge, solver = "/.well-known/acme-challenge/token", "cm-acme-http-solver-x7k2p"
 	for _, pathType := range []networkingv1.PathType{"Exact", "ImplementationSpecific"} {
 		simulate(t, func(t *testing.T, f *fixture) {

@@ -16,7 +16,7 @@ func (f *fixture) appliedByOther() {
 	}
 }
 
-func TestAnotherEditorsRoutesAreSparedUntilHandover(t *testing.T) {
+func TestAnotherEditorsRoutesAreKeptUntilHandover(t *testing.T) {
 	tests := map[string]struct {
 		differ func(*fixture)
 		after  string
@@ -37,7 +37,7 @@ func TestAnotherEditorsRoutesAreSparedUntilHandover(t *testing.T) {
 
 				test.differ(f)
 				f.create("cart", "cart")
-				f.pass(10 * time.Minute)
+				f.advance(10 * time.Minute)
 				f.wantRoute("orders", "orders for okta/shop")
 				f.wantReport("cart", "Published", "")
 				if f.ingresses["orders"] != nil {
@@ -51,7 +51,7 @@ func TestAnotherEditorsRoutesAreSparedUntilHandover(t *testing.T) {
 				}
 
 				f.others = nil
-				f.pass(time.Minute)
+				f.advance(time.Minute)
 				f.wantRoute("orders", test.after)
 				if err := f.controller.Ready(); err != nil {
 					t.Errorf("Ready() after the handover = %v, want nil", err)
@@ -79,7 +79,7 @@ func TestOwnRouteChangesBesideAnotherEditorsRoute(t *testing.T) {
 	})
 }
 
-func TestIngressDoesNotWaitForASparedHost(t *testing.T) {
+func TestHostOfAnotherEditorIsReportedAsConflict(t *testing.T) {
 	simulate(t, func(_ *testing.T, f *fixture) {
 		f.create("theirs", "taken")
 		f.settle()

@@ -72,7 +72,7 @@ func stateWith(editors string) State {
 	return State{Config: must.Get(resource.Compile(docs, nil)), Zones: []string{"shop"}}
 }
 
-func TestOtherWriters(t *testing.T) {
+func TestOtherWritersAreFoundInChangeHistory(t *testing.T) {
 	t.Parallel()
 	var w writers
 	h := new(pagedHistory)

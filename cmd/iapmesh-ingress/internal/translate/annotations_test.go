@@ -40,7 +40,7 @@ func TestNginxAnnotationsFailClosed(t *testing.T) {
 	}
 }
 
-func TestForeignRestrictionsAreListed(t *testing.T) {
+func TestOtherControllersRestrictionsAreListedAsIgnored(t *testing.T) {
 	t.Parallel()
 	for _, annotation := range []string{
 		"ingress.kubernetes.io/whitelist-source-range=10.0.0.0/8",
@@ -84,7 +84,7 @@ func TestForeignRestrictionsAreListed(t *testing.T) {
 	}
 }
 
-func TestHarmlessAnnotationsAreQuiet(t *testing.T) {
+func TestHarmlessAnnotationsAreNotReported(t *testing.T) {
 	t.Parallel()
 	for _, annotation := range []string{
 		// The defaults of Harbor's chart.
@@ -127,7 +127,7 @@ func TestHarmlessAnnotationsAreQuiet(t *testing.T) {
 	}
 }
 
-func TestRestrictionOnAServiceIsListed(t *testing.T) {
+func TestRestrictionOnServiceIsListedAsIgnored(t *testing.T) {
 	t.Parallel()
 	in := input(t, "paths:", "paths:\n      - {path: /api/, "+backend+"}")
 	in.Services["shop/web"].Annotations = map[string]string{

@@ -89,7 +89,7 @@ func plannedRoute(t *testing.T, in translate.Input) resource.Document {
 }
 
 // The route's name must stay stable, or an upgraded controller would not recognize its stored routes.
-func TestRouteOfIngress(t *testing.T) {
+func TestPlanTranslatesIngressToRoute(t *testing.T) {
 	t.Parallel()
 	want := `{"kind":"Route","name":"shop.k8s.orders.9k1854stkg6obeicdqj5i29","hosts":["orders.shop.example.com"],` +
 		`"title":"orders","upstreams":[{"url":"http://web.shop.svc.cluster.local.:80","region":"eu"}],` +
@@ -104,7 +104,7 @@ func TestRouteOfIngress(t *testing.T) {
 	}
 }
 
-func TestSupportedIngresses(t *testing.T) {
+func TestPlanAcceptsSupportedIngressFeatures(t *testing.T) {
 	t.Parallel()
 	tests := []struct{ name, old, new, want string }{
 		{"named port", "number: 80", "name: http", `.local.:80"`},
@@ -205,7 +205,7 @@ func TestOtherRegionsRoutesAreKept(t *testing.T) {
 	}
 }
 
-func TestCopiedNameInAnotherZoneBlocksNothing(t *testing.T) {
+func TestCopiedRouteNameInAnotherZoneDoesNotBlockIngress(t *testing.T) {
 	t.Parallel()
 	in := input(t)
 	copied := *plannedRoute(t, in).Spec.(*resource.Route)

@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestWhatARevocationEnds(t *testing.T) {
+func TestBlastTreeListsEffectsOfRevocation(t *testing.T) {
 	t.Parallel()
 	quarantined := &iapmeshv1.NodeChange{
 		Node: &iapmeshv1.Node{Id: "n-1", Name: "px-1", Region: "eu-west",
@@ -56,7 +56,7 @@ func TestWhatARevocationEnds(t *testing.T) {
 	}
 }
 
-func TestASignedRevocationOfANodeMentionsSSHServers(t *testing.T) {
+func TestNodeDenialOutputMentionsSSHServers(t *testing.T) {
 	t.Parallel()
 	for kind, want := range map[keyring.DenialKind]bool{keyring.DenyNode: true, keyring.DenySubject: false} {
 		got := clitest.Render(t, func(table *cli.Table) { deniedLines(table, &denialResult{Kind: kind}, nil) })

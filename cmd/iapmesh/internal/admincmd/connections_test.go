@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheEndOfAConnectionNamesProxiesWithoutAnAnswer(t *testing.T) {
+func TestEndConnectionWarnsOfUnresponsiveProxies(t *testing.T) {
 	t.Parallel()
 	var out, errs strings.Builder
 	c := cli.New(nil, &out, &errs)
@@ -20,7 +20,7 @@ func TestTheEndOfAConnectionNamesProxiesWithoutAnAnswer(t *testing.T) {
 	}
 }
 
-func TestEndWarnsOfAStatementThatMayRun(t *testing.T) {
+func TestEndConnectionWarnsIfStatementMayStillRun(t *testing.T) {
 	t.Parallel()
 	for _, mayRun := range []bool{false, true} {
 		var out, errs strings.Builder

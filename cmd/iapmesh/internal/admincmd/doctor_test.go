@@ -56,7 +56,7 @@ func TestDoctorListsEachProblemOnce(t *testing.T) {
 	}
 }
 
-func TestTheGraceOfARotationDoesNotProlongAKey(t *testing.T) {
+func TestGracePeriodDoesNotExtendKeyLifetime(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	for left, want := range map[time.Duration]string{

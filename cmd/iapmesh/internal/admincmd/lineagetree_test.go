@@ -22,7 +22,7 @@ var lineageNow = time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC)
 
 func ago(d time.Duration) *timestamppb.Timestamp { return timestamppb.New(lineageNow.Add(-d)) }
 
-func TestTheDrawingOfALineage(t *testing.T) {
+func TestLineageTableForNodeKey(t *testing.T) {
 	t.Parallel()
 	active := iapmeshv1.NodeState_NODE_STATE_ACTIVE
 	proxy := []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}
@@ -81,7 +81,7 @@ not shown: 1 other key in this rotation chain with no nodes or decisions
 	}
 }
 
-func TestALineageShowsASilentNodeAsSilent(t *testing.T) {
+func TestLineageTableShowsSilentNode(t *testing.T) {
 	t.Parallel()
 	web := &iapmeshv1.Node{Name: "web-1", Region: "eu-west", Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY},
 		State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, ProvisioningKey: "k1"}
@@ -97,7 +97,7 @@ func TestALineageShowsASilentNodeAsSilent(t *testing.T) {
 	}
 }
 
-func TestTheDrawingOfAServicesKey(t *testing.T) {
+func TestLineageTableForServiceKey(t *testing.T) {
 	t.Parallel()
 	calls := func(decision string, records uint64) *iapmeshv1.KeyActivity {
 		return &iapmeshv1.KeyActivity{Subjects: []string{"service/ci-shop"}, Decisions: []*iapmeshv1.DecisionCount{
@@ -129,7 +129,7 @@ key k2 ci: active
 	}
 }
 
-func TestTheSpanOfALineage(t *testing.T) {
+func TestTimeSpanParsesSinceAndUntil(t *testing.T) {
 	t.Parallel()
 	at := func(d time.Duration) time.Time { return lineageNow.Add(-d) }
 	for name, tc := range map[string]struct {
@@ -150,7 +150,7 @@ func TestTheSpanOfALineage(t *testing.T) {
 	}
 }
 
-func TestWhoseLogsAreVerified(t *testing.T) {
+func TestVerifyLogsReportsWhichNodesAreBehind(t *testing.T) {
 	t.Parallel()
 	at := func(minutes int) time.Time { return lineageNow.Add(-time.Duration(minutes) * time.Minute) }
 	node := func(id string, state iapmeshv1.NodeState, since int) *iapmeshv1.Node {
@@ -183,7 +183,7 @@ func TestWhoseLogsAreVerified(t *testing.T) {
 	}
 }
 
-func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
+func TestTotalActivitySumsCountsOfAggregators(t *testing.T) {
 	t.Parallel()
 	billing := func(decision string, records uint64) *iapmeshv1.DecisionCount {
 		return &iapmeshv1.DecisionCount{Route: "billing", Decision: decision, By: "both", Records: records}
@@ -209,7 +209,7 @@ func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
 }
 
 // A checkpoint that an aggregator has forged must be detected, and must not make a log count as complete.
-func TestOnlySignedCheckpointsCount(t *testing.T) {
+func TestAddCheckpointsAcceptsOnlyProperlySignedOnes(t *testing.T) {
 	t.Parallel()
 	signer := func(seed byte) audit.Signer {
 		return audit.SignWith(ed25519.NewKeyFromSeed(bytes.Repeat([]byte{seed}, ed25519.SeedSize)))
@@ -251,7 +251,7 @@ func TestOnlySignedCheckpointsCount(t *testing.T) {
 	}
 }
 
-func TestLineageNamesOnlySomeLogsThatAreBehind(t *testing.T) {
+func TestLineageTruncatesListOfMissingLogs(t *testing.T) {
 	t.Parallel()
 	u := &keyUse{lineage: &iapmeshv1.Lineage{}}
 	u.Logs.Behind = make([]logBehind, 62)

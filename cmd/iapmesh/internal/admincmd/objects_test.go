@@ -27,7 +27,7 @@ func TestRotatedKeyExpiresWithItsGracePeriod(t *testing.T) {
 	}
 }
 
-func TestSessionsShowTheirDevicesIfThereAreAny(t *testing.T) {
+func TestSessionListShowsDeviceColumnsOnlyIfNeeded(t *testing.T) {
 	t.Parallel()
 	list := func(s *iapmeshv1.SessionStatus) *listing {
 		l := &listing{nodeNames: func() func(string) string { return func(id string) string { return id } }}

@@ -9,31 +9,31 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestOnlyOneAccountIsTakenForAnEmailAddress(t *testing.T) {
+func TestEmailMustResolveToExactlyOneAccount(t *testing.T) {
 	t.Parallel()
 	at := time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
 	for name, tc := range map[string]struct {
-		accounts   map[string]time.Time
-		incomplete error
-		want       string
-		says       []string
+		accounts    map[string]time.Time
+		incomplete  error
+		want        string
+		wantInError []string
 	}{
 		"one":  {accounts: map[string]time.Time{"okta/1": at}, want: "okta/1"},
-		"none": {says: []string{"no sign-in by ana@example.com"}},
+		"none": {wantInError: []string{"no sign-in by ana@example.com"}},
 		"several": {
-			accounts: map[string]time.Time{"okta/1": at, "google/2": at.Add(time.Hour)},
-			says:     []string{"2 accounts", "okta/1  last sign-in 2026-03-01 12:00", "google/2  last sign-in 2026-03-01 13:00"},
+			accounts:    map[string]time.Time{"okta/1": at, "google/2": at.Add(time.Hour)},
+			wantInError: []string{"2 accounts", "okta/1  last sign-in 2026-03-01 12:00", "google/2  last sign-in 2026-03-01 13:00"},
 		},
 		"one so far": {
 			accounts: map[string]time.Time{"okta/1": at}, incomplete: errors.New("agg-2 does not answer"),
-			says: []string{"agg-2 does not answer", "okta/1"},
+			wantInError: []string{"agg-2 does not answer", "okta/1"},
 		},
 	} {
 		got, err := onlyAccount("ana@example.com", tc.accounts, tc.incomplete)
 		if got != tc.want || (err == nil) != (tc.want != "") {
 			t.Errorf("%s: onlyAccount = %q, %v; want %q", name, got, err, tc.want)
 		}
-		for _, text := range tc.says {
+		for _, text := range tc.wantInError {
 			if err == nil || !strings.Contains(err.Error(), text) {
 				t.Errorf("%s: got error %v, want it to contain %q", name, err, text)
 			}
@@ -41,7 +41,7 @@ func TestOnlyOneAccountIsTakenForAnEmailAddress(t *testing.T) {
 	}
 }
 
-func TestRevokePromisesNothingForUnknownPreset(t *testing.T) {
+func TestProviderObstacleFailsForUnknownPreset(t *testing.T) {
 	t.Parallel()
 	spec := `{"kind":"IdentityProvider","name":"idp","preset":"planet","oidc":{"client_id":"x"}}`
 	if _, err := providerObstacle(resource.Ref{Kind: "IdentityProvider", Name: "idp"}, []byte(spec)); err == nil {

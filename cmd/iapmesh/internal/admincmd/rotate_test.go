@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestARotationDoesNotWaitForANodeThatDoesNotAnswer(t *testing.T) {
+func TestRotationDoesNotWaitForUnresponsiveNode(t *testing.T) {
 	t.Parallel()
 	key := &iapmeshv1.SigningKeyStatus{
 		Key: &iapmeshv1.SigningKey{

@@ -16,7 +16,7 @@ func silentProxy(name string) *iapmeshv1.NodeStatus {
 		State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}
 }
 
-func TestASilentNodeIsShownAsSilentAndSaysWhenItLeaves(t *testing.T) {
+func TestSilentNodeIsShownWithItsLeaveTime(t *testing.T) {
 	t.Parallel()
 	s, l := silentProxy("px"), &listing{}
 	nodesListing(l, &iapmeshv1.ListNodesResponse{Nodes: []*iapmeshv1.NodeStatus{s}})
@@ -35,7 +35,7 @@ func TestASilentNodeIsShownAsSilentAndSaysWhenItLeaves(t *testing.T) {
 	}
 }
 
-func TestDoctorHasOneLineForTheVersionsOfManySilentNodes(t *testing.T) {
+func TestDoctorSummarizesSilentNodesInOneCheck(t *testing.T) {
 	t.Parallel()
 	status := &iapmeshv1.Status{}
 	for i := range 30 {
@@ -48,7 +48,7 @@ func TestDoctorHasOneLineForTheVersionsOfManySilentNodes(t *testing.T) {
 	}
 }
 
-func TestWhoseSignInsEndDependsOnTheNode(t *testing.T) {
+func TestSignInImpactTextDependsOnNodeType(t *testing.T) {
 	t.Parallel()
 	private := silentProxy("plant").Node
 	private.Private = true
@@ -63,7 +63,7 @@ func TestWhoseSignInsEndDependsOnTheNode(t *testing.T) {
 	}
 }
 
-func TestDescribeNodeNamesTheEntrance(t *testing.T) {
+func TestDescribeNodeShowsTunnelEndpoint(t *testing.T) {
 	t.Parallel()
 	s := &iapmeshv1.NodeStatus{Node: &iapmeshv1.Node{Name: "plant-1"},
 		Report: &iapmeshv1.NodeReport{DialOut: &iapmeshv1.DialOutReport{Entrance: "sites.example.com:443"}}}

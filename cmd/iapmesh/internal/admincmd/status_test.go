@@ -13,15 +13,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestStatusCountsLiveVotersAlone(t *testing.T) {
+func TestStatusCountsOnlyLiveVoters(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC)
 	for name, tc := range map[string]struct {
 		// Each letter is a control node. L: leader, v: live voter, s: silent, n: has never reported to this
 		// leader, l: expired, u: reports but is unreachable, f: non-voting follower, d: left the mesh, x: has
 		// just stopped cleanly.
-		nodes string
-		says  []string
+		nodes     string
+		wantTexts []string
 	}{
 		"all three": {"Lvv", []string{"3 of 3 control nodes vote; the mesh can lose 1 more"}},
 		"one silent": {"Lvs",
@@ -65,7 +65,7 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 
 		out := clitest.Render(t, listStatus(cli.New(nil, nil, nil), status).draw)
 
-		for _, says := range tc.says {
+		for _, says := range tc.wantTexts {
 			if !strings.Contains(out, says) {
 				t.Errorf("%s: status output does not contain %q:\n%s", name, says, out)
 			}

@@ -68,7 +68,7 @@ func TestDoctorOmitsSymptomsOfCutLink(t *testing.T) {
 	}
 }
 
-func TestDoctorHidesTheSymptomsOfACutLink(t *testing.T) {
+func TestDoctorHidesOnlyFindingsCausedByCutLink(t *testing.T) {
 	t.Parallel()
 	status := statusWithCutLink()
 	status.Nodes = []*iapmeshv1.NodeStatus{{Node: &iapmeshv1.Node{Id: "id2", Name: "p2", Region: "tokyo"}}}

@@ -36,7 +36,7 @@ func largeSummary() *iapmeshv1.Status {
 	return s
 }
 
-func shownStatus(f statusFlags) (string, error) {
+func renderLargeStatus(f statusFlags) (string, error) {
 	var out strings.Builder
 	c := cli.New(nil, &out, nil)
 	c.Output = "table"
@@ -44,9 +44,9 @@ func shownStatus(f statusFlags) (string, error) {
 	return out.String(), err
 }
 
-func TestTheStatusOfALargeMeshBeginsWithWhatIsWrong(t *testing.T) {
+func TestLargeMeshStatusListsProblemsFirst(t *testing.T) {
 	t.Parallel()
-	out, err := shownStatus(statusFlags{})
+	out, err := renderLargeStatus(statusFlags{})
 	want := regexp.MustCompile(`(?s)^mesh.test: 4975 of 5001 nodes up.*\nNAME [^\n]*\npx-120-0 .*` +
 		`\nnot shown: 4981 other nodes .*\nREGION [^\n]*\nr-150 +down +0 of 25 [^\n]*\nr-120 +24 of 25 proxies serve ` +
 		`[^\n]*\nhome +no proxy .*\nr-199 +serves .*\nnot shown: 36500 nodes, gone`)
@@ -56,13 +56,13 @@ func TestTheStatusOfALargeMeshBeginsWithWhatIsWrong(t *testing.T) {
 	}
 }
 
-func TestTheStatusOfOneRegion(t *testing.T) {
+func TestStatusFiltersByRegion(t *testing.T) {
 	t.Parallel()
-	out, err := shownStatus(statusFlags{region: "r-150"})
+	out, err := renderLargeStatus(statusFlags{region: "r-150"})
 	if err != nil || strings.Count(out, "\npx-150-") != 25 || strings.Contains(out, "r-120") {
 		t.Errorf("status of region r-150: error %v, want its 25 proxies and nothing about r-120:\n%s", err, out)
 	}
-	if _, err := shownStatus(statusFlags{region: "mars"}); !fault.Is(err, fault.NotFound) {
+	if _, err := renderLargeStatus(statusFlags{region: "mars"}); !fault.Is(err, fault.NotFound) {
 		t.Errorf("status of a region without nodes: got error %v, want NotFound", err)
 	}
 }

@@ -33,7 +33,7 @@ func TestStoredProfilesWarningIsOneLine(t *testing.T) {
 	}
 }
 
-func TestIssuerTree(t *testing.T) {
+func TestIssuerTreeFindsDescendantsOfRevokedProfile(t *testing.T) {
 	t.Parallel()
 	history := []struct {
 		id, name, issuer string

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 )
 
-func TestSecretValue(t *testing.T) {
+func TestSecretValueNormalizesTextAndKeepsBinary(t *testing.T) {
 	t.Parallel()
 	c := cli.New(strings.NewReader(""), io.Discard, io.Discard)
 	for file, want := range map[string]string{

@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheRecordOfAShortRequestIsShownAsTwo(t *testing.T) {
+func TestCombinedRecordPrintsAsDecisionAndOutcome(t *testing.T) {
 	t.Parallel()
 	record := (&audit.Record{
 		Kind: audit.KindDecision, Time: time.Date(2026, 12, 1, 9, 0, 0, 0, time.UTC), RequestID: "4f1c", Method: "GET",
@@ -26,7 +26,7 @@ func TestTheRecordOfAShortRequestIsShownAsTwo(t *testing.T) {
 	)
 
 	for name, tc := range map[string]struct {
-		asked *iapmeshv1.QueryRequest
+		query *iapmeshv1.QueryRequest
 		want  string
 	}{
 		"all":       {&iapmeshv1.QueryRequest{}, request + "at n1 (eu-west)\n" + outcome},
@@ -39,7 +39,7 @@ func TestTheRecordOfAShortRequestIsShownAsTwo(t *testing.T) {
 			var out bytes.Buffer
 			c := cli.New(nil, &out, nil)
 			c.Output = "table"
-			p := recordPrinter{c: c, asked: tc.asked, name: func(id string) string { return id }, paint: cli.Painter(false)}
+			p := recordPrinter{c: c, asked: tc.query, name: func(id string) string { return id }, paint: cli.Painter(false)}
 
 			if err := p.print(&iapmeshv1.QueryResponse{Record: record}); err != nil || out.String() != tc.want {
 				t.Errorf("print: error %v, output:\n%s\nwant:\n%s", err, out.String(), tc.want)
@@ -72,7 +72,7 @@ func TestLineShowsCallerRouteSourceAndKeys(t *testing.T) {
 	}
 }
 
-func TestEachGapIsReportedOnceAndInCSV(t *testing.T) {
+func TestCoverageGapsAreReportedOnceOnStderrAndInCSV(t *testing.T) {
 	t.Parallel()
 	var out, errs bytes.Buffer
 	c := cli.New(nil, &out, &errs)

@@ -15,7 +15,7 @@ import (
 
 // addVanishedProxies adds count proxies whose audit logs have no known end. Each proxy has one run, from
 // which the given number of records is lost.
-func vanish(p *collect.Proof, prefix string, count int, end collect.OpenEnd, lost uint64, accepted string) {
+func addVanishedProxies(p *collect.Proof, prefix string, count int, end collect.OpenEnd, lost uint64, accepted string) {
 	for i := range count {
 		end.Node = fmt.Sprintf("%s-%03d", prefix, i)
 		end.Name = end.Node
@@ -40,10 +40,10 @@ func verifiedText(t *testing.T, p *collect.Proof) string {
 	return clitest.Render(t, func(table *cli.Table) { verifiedTable(table, &iapmeshv1.Status{}, p) })
 }
 
-func TestProxiesThatLeftByRuleShareOneLine(t *testing.T) {
+func TestVerifySummarizesAutoRemovedProxiesInOneLine(t *testing.T) {
 	t.Parallel()
 	p := &collect.Proof{OK: true}
-	vanish(p, "px", 2, collect.OpenEnd{Reason: collect.EndGone, ByRule: true}, 0, "")
+	addVanishedProxies(p, "px", 2, collect.OpenEnd{Reason: collect.EndGone, ByRule: true}, 0, "")
 	got := verifiedText(t, p)
 	if !strings.HasPrefix(got, "incomplete: ") || strings.Contains(got, "missing") ||
 		!strings.Contains(got, "\nunknown end of 2 nodes (px-000, px-001). For each: it was removed by its key's") {
@@ -51,16 +51,16 @@ func TestProxiesThatLeftByRuleShareOneLine(t *testing.T) {
 	}
 }
 
-func TestTheOutputOfVerifyDoesNotGrowWithVanishedProxies(t *testing.T) {
+func TestVerifyOutputDoesNotGrowWithVanishedProxies(t *testing.T) {
 	t.Parallel()
 	output := func(count int) string {
 		p := &collect.Proof{Err: errors.New("the audit log has lost records"),
 			Acceptances: []collect.Acceptance{{ID: "a1", By: "admin/ana"}},
 			Runs:        []audit.RunReport{{Node: "ctl", Run: "01"}},
 			Losses:      []audit.Loss{{Node: "ctl", Run: "01", ToRun: "01", To: 1}}}
-		vanish(p, "rule", count, collect.OpenEnd{Reason: collect.EndGone, ByRule: true}, 0, "")
-		vanish(p, "lost", count, collect.OpenEnd{Reason: collect.EndGone}, 3, "")
-		vanish(p, "old", count, collect.OpenEnd{Reason: collect.EndGone}, 2, "a1")
+		addVanishedProxies(p, "rule", count, collect.OpenEnd{Reason: collect.EndGone, ByRule: true}, 0, "")
+		addVanishedProxies(p, "lost", count, collect.OpenEnd{Reason: collect.EndGone}, 3, "")
+		addVanishedProxies(p, "old", count, collect.OpenEnd{Reason: collect.EndGone}, 2, "a1")
 		p.Runs[1].Findings[0].Kind, p.Runs[1].Findings[0].Text = audit.FindingForged, "a forgery"
 		return verifiedText(t, p)
 	}

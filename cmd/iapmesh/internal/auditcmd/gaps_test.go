@@ -11,7 +11,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestVerifyReportsGapsAndRecordsThatWait(t *testing.T) {
+func TestVerifyReportsGapsAndPendingRecords(t *testing.T) {
 	t.Parallel()
 	table := cli.NewTable(io.Discard)
 	verifiedTable(table, &iapmeshv1.Status{

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 )
 
-func TestVerifyShowsItsProgressInOneLineOfATerminal(t *testing.T) {
+func TestVerifyShowsProgressInPlaceOnlyOnTerminal(t *testing.T) {
 	t.Parallel()
 	for inPlace, want := range map[bool]string{true: "\r\x1b[K512 records read, now reading PX-1\r\x1b[K", false: ""} {
 		var out strings.Builder

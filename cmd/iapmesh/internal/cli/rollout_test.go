@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestReceiptTextNamesTheNodesThatAreBehind(t *testing.T) {
+func TestRolloutTextNamesLaggingNodes(t *testing.T) {
 	t.Parallel()
 	heard := timestamppb.New(time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC))
 	behind := func(names ...string) (out []*iapmeshv1.NodeBehind) {

@@ -81,7 +81,7 @@ func TestRotationIsPolledLessOftenInLargeMeshes(t *testing.T) {
 	}
 }
 
-func TestFailedPollsDoNotEndTheWait(t *testing.T) {
+func TestFollowRotationRetriesOnlyTransientPollErrors(t *testing.T) {
 	t.Parallel()
 	timeout, reset := fault.New(fault.Unavailable, "timeout"), fault.New(fault.Internal, "stream reset")
 	denied := fault.New(fault.Denied, "no role")
@@ -106,7 +106,7 @@ func TestFailedPollsDoNotEndTheWait(t *testing.T) {
 	}
 }
 
-func TestUnfinishedRotationFails(t *testing.T) {
+func TestFollowRotationTimesOutWithLastProgress(t *testing.T) {
 	t.Parallel()
 	for want, r := range map[string]polledRotation{
 		"within 5m0s: details; summary":                         {duration: time.Hour},

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestAScreenShowsTextAndColours(t *testing.T) {
+func TestSanitizerKeepsOwnColorsAndEscapesControlCharacters(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
 		"Ana Çelik, 東京\tok\n":                   "Ana Çelik, 東京\tok\n",

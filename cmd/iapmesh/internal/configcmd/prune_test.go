@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
+func TestPruneChangesNothingAfterDeclineOrConcurrentEdit(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const pruner = "admin/ana"
+const callerName = "admin/ana"
 
 // pruneFixture holds a leader's response to GetResources and the files that the caller applies.
 type pruneFixture struct {
@@ -56,7 +56,7 @@ func (f *pruneFixture) add(yaml string, traits ...string) {
 	for _, trait := range traits {
 		switch trait {
 		case "applied":
-			p.AppliedBy = append(p.AppliedBy, pruner)
+			p.AppliedBy = append(p.AppliedBy, callerName)
 		case "in-files":
 			f.files = append(f.files, r)
 		case "owner":
@@ -80,7 +80,7 @@ func (f *pruneFixture) add(yaml string, traits ...string) {
 		}
 	}
 
-	if slices.Contains(p.AppliedBy, pruner) && w.Services[refOf(r)] == "" {
+	if slices.Contains(p.AppliedBy, callerName) && w.Services[refOf(r)] == "" {
 		w.AppliedByCaller = slices.Sorted(slices.Values(append(w.AppliedByCaller, refOf(r))))
 	}
 	w.Provenance[refOf(r)] = p
@@ -91,7 +91,7 @@ func (f *pruneFixture) add(yaml string, traits ...string) {
 // plan returns the resources that the given prune flag deletes, and the notes that it prints on stderr.
 func (f *pruneFixture) plan(flag string) (deleted []string, notes string) {
 	var stderr strings.Builder
-	c := &cli.Context{Profile: &profile.Profile{Name: pruner}, Stderr: &stderr, Wide: f.wide}
+	c := &cli.Context{Profile: &profile.Profile{Name: callerName}, Stderr: &stderr, Wide: f.wide}
 	a := &applyRun{prune: flag == "--prune", pruneApplied: flag == "--prune-applied",
 		req: &iapmeshv1.ApplyRequest{Resources: f.files}}
 
@@ -100,7 +100,7 @@ func (f *pruneFixture) plan(flag string) (deleted []string, notes string) {
 	return slices.Sorted(slices.Values(a.req.Delete)), stderr.String()
 }
 
-func TestPruneKeepsForbidsOfKeptRoute(t *testing.T) {
+func TestPruneKeepsForbidPoliciesOfKeptRoute(t *testing.T) {
 	t.Parallel()
 	both, onlyApplied := []string{"--prune", "--prune-applied"}, []string{"--prune-applied"}
 	for reason, flags := range map[string][]string{
@@ -129,7 +129,7 @@ func TestPruneKeepsForbidsOfKeptRoute(t *testing.T) {
 	}
 }
 
-func TestPruneDeletesForbidsThatNoKeptRouteNeeds(t *testing.T) {
+func TestPruneDeletesForbidPoliciesNoKeptRouteNeeds(t *testing.T) {
 	t.Parallel()
 	f := newPruneFixture(t)
 	f.add(routeIn("shop", "shop.web"), "pipeline")
@@ -160,7 +160,7 @@ func TestPruneDeletesForbidsThatNoKeptRouteNeeds(t *testing.T) {
 	}
 }
 
-func TestPruneKeepsWhatKeptForbidRefersTo(t *testing.T) {
+func TestPruneKeepsResourcesReferencedByKeptForbidPolicy(t *testing.T) {
 	t.Parallel()
 	f := newPruneFixture(t)
 	f.add(routeIn("", "hr"), "applied", "owner")
@@ -183,7 +183,7 @@ func TestPruneKeepsWhatKeptForbidRefersTo(t *testing.T) {
 	}
 }
 
-func TestPruneNamesOwnersLeftoversInDelegatedZone(t *testing.T) {
+func TestPruneWarnsAboutOwnersLeftoverRoutesInDelegatedZone(t *testing.T) {
 	t.Parallel()
 	f := newPruneFixture(t)
 	ownersOnly := func(name string) string {

@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestUndoChangesNothingAfterANoOrAnEditDuringThePrompt(t *testing.T) {
+func TestUndoChangesNothingAfterDeclineOrConcurrentEdit(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -54,7 +54,7 @@ func TestUndoChangesNothingAfterANoOrAnEditDuringThePrompt(t *testing.T) {
 	}
 }
 
-func TestHistoryTableSaysWhereItEnds(t *testing.T) {
+func TestHistoryTableShowsBaselineAndLastRevision(t *testing.T) {
 	t.Parallel()
 	end := &iapmeshv1.Revision{Epoch: 1, Index: 7}
 	list := &iapmeshv1.ListConfigChangesResponse{EndsAt: end,

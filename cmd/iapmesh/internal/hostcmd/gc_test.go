@@ -2,7 +2,7 @@ package hostcmd
 
 import "testing"
 
-func TestGarbageFor(t *testing.T) {
+func TestGOGCFollowsRecentAllocation(t *testing.T) {
 	t.Parallel()
 	const mb = 1 << 20
 	for _, tc := range []struct {
@@ -25,7 +25,7 @@ func TestGarbageFor(t *testing.T) {
 	}
 }
 
-func TestLargeControlNodeLimitsItsGarbage(t *testing.T) {
+func TestControlNodeGOGCFallsAsHeapGrows(t *testing.T) {
 	t.Parallel()
 	for base, want := range map[uint64]int{96 << 20: 200, 384 << 20: 50, 4 << 30: 30} {
 		if got := controlNodeGOGC(base); got != want {

@@ -14,7 +14,7 @@ import (
 )
 
 // A node logs through the CLI's stderr writer, which redacts provisioning keys in both log formats.
-func TestNoKeyStandsInTheLog(t *testing.T) {
+func TestLogRedactsProvisioningKeys(t *testing.T) {
 	t.Parallel()
 	const id, body = "kzdvvj2umnduyauf",
 		"003xQ7xWKNOY14pFaYCAx5XGzSaWZKQFo2yih8X4q8FInNnxLvcjLd9aoDMYFEWx0IEKat8fRAFCZzg8bl7xNGu09n4HP7Vl"

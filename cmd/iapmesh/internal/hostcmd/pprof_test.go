@@ -77,7 +77,7 @@ func TestRunServesProfilesWhileTheNodeCannotJoin(t *testing.T) {
 	}
 }
 
-func TestProfilesOutliveTheShutdownSignal(t *testing.T) {
+func TestPprofKeepsServingAfterShutdownSignal(t *testing.T) {
 	t.Parallel()
 	c, logger := joiningNode(t, "127.0.0.1:1"), slog.New(slog.DiscardHandler)
 	signaled, cancel := context.WithCancel(t.Context())

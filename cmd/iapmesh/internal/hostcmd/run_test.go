@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-func TestReloadKeepsTheFlags(t *testing.T) {
+func TestReloadKeepsFlagOverrides(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "node.yaml")
 	must.Do(t, os.WriteFile(file, []byte("name: first\n"), 0o600))
@@ -56,7 +56,7 @@ func TestRootIsWarnedInAnotherUsersDataDir(t *testing.T) {
 	}
 }
 
-func TestPackageSamplePointsToSetup(t *testing.T) {
+func TestUneditedPackageConfigErrorSuggestsSetup(t *testing.T) {
 	t.Parallel()
 	for name, newCommand := range map[string]func(*cli.Context) *cobra.Command{
 		"check": NewCheckCommand, "run": NewRunCommand,

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/system"
 )
 
-const prod = `current-context: prod
+const prodKubeconfig = `current-context: prod
 contexts: [{name: prod, context: {cluster: prod, user: prod}}]
 clusters: [{name: prod, cluster: {server: prod.example.com}}]
 users: [{name: prod, user: {exec: {command: iapmesh, args: [--exec-credential]}}}]
@@ -29,11 +29,11 @@ func TestMerge(t *testing.T) {
 		"only comments":          {"# users: [old]", "# users: [old]\n"},
 		"the current context":    {"current-context: mine", "current-context: mine"},
 		"comments":               {"# mine\nusers:\n- name: a # too", "# mine\nusers:\n  - name: a # too\n"},
-		"a chosen namespace":     {strings.Replace(prod, "user: prod", "user: prod, namespace: a", 1), "namespace: a"},
-		"the plugin's variables": {strings.Replace(prod, "command:", "env: [{name: A}], command:", 1), "name: A"},
-		"a program that is gone": {strings.Replace(prod, "iapmesh", "/old", 1), "command: iapmesh"},
+		"a chosen namespace":     {strings.Replace(prodKubeconfig, "user: prod", "user: prod, namespace: a", 1), "namespace: a"},
+		"the plugin's variables": {strings.Replace(prodKubeconfig, "command:", "env: [{name: A}], command:", 1), "name: A"},
+		"a program that is gone": {strings.Replace(prodKubeconfig, "iapmesh", "/old", 1), "command: iapmesh"},
 	} {
-		got, err := kubeconfig.Merge([]byte(tc.file), []byte(prod), []byte(prod))
+		got, err := kubeconfig.Merge([]byte(tc.file), []byte(prodKubeconfig), []byte(prodKubeconfig))
 		if err != nil || !strings.Contains(string(got), tc.want) || strings.Count(string(got), "name: prod") != 3 {
 			t.Errorf("%s: Merge error %v, want a result with three prod entries that contains %q:\n%s",
 				name, err, tc.want, got)
@@ -51,13 +51,13 @@ func TestMergeRefusesToLoseEntries(t *testing.T) {
 		"a: &a {users: [{name: secret}]}\n<<: *a",
 		"kind: secret", "users: secret", "secret", "users: [secret", "users: []\n---\nusers: [secret]",
 	} {
-		if _, err := kubeconfig.Merge([]byte(file), []byte(prod)); err == nil || strings.Contains(err.Error(), "secret") {
+		if _, err := kubeconfig.Merge([]byte(file), []byte(prodKubeconfig)); err == nil || strings.Contains(err.Error(), "secret") {
 			t.Errorf("Merge into %q: got error %v, want an error that does not quote the file's contents", file, err)
 		}
 	}
 }
 
-func TestAddKeepsLinksAndRespectsTheLock(t *testing.T) {
+func TestAddKeepsSymlinkAndRespectsLockFile(t *testing.T) {
 	dir := t.TempDir()
 	file, link := filepath.Join(dir, "file"), filepath.Join(dir, "link")
 	if err := errors.Join(os.WriteFile(file, nil, 0o600), os.Symlink(file, link)); err != nil {
@@ -70,7 +70,7 @@ func TestAddKeepsLinksAndRespectsTheLock(t *testing.T) {
 		t.Fatalf("Find = %+v, %v; want the symlink as Path and one later file", files, err)
 	}
 
-	if err := errors.Join(files.Add([]byte(prod)), files.Add([]byte(prod))); err != nil {
+	if err := errors.Join(files.Add([]byte(prodKubeconfig)), files.Add([]byte(prodKubeconfig))); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := os.ReadFile(file); !strings.Contains(string(got), "prod.example.com") {
@@ -80,26 +80,26 @@ func TestAddKeepsLinksAndRespectsTheLock(t *testing.T) {
 	if err := os.WriteFile(link+".lock", nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := files.Add([]byte(prod)); !fault.Is(err, fault.Conflict) {
+	if err := files.Add([]byte(prodKubeconfig)); !fault.Is(err, fault.Conflict) {
 		t.Errorf("Add to a locked file: got error %v, want Conflict", err)
 	}
 }
 
-func TestAddKeepsALinkToAMissingFile(t *testing.T) {
+func TestAddKeepsDanglingSymlink(t *testing.T) {
 	t.Parallel()
 	link := filepath.Join(t.TempDir(), "config")
 	if err := os.Symlink("unmounted/config", link); err != nil {
 		t.Skip(err)
 	}
-	err := kubeconfig.Files{Path: link}.Add([]byte(prod))
-	if _, notLink := os.Readlink(link); notLink != nil || !fault.Is(err, fault.NotFound) {
-		t.Errorf("Add error = %v, Readlink error = %v; want NotFound and the symlink intact", err, notLink)
+	err := kubeconfig.Files{Path: link}.Add([]byte(prodKubeconfig))
+	if _, readlinkErr := os.Readlink(link); readlinkErr != nil || !fault.Is(err, fault.NotFound) {
+		t.Errorf("Add error = %v, Readlink error = %v; want NotFound and the symlink intact", err, readlinkErr)
 	}
 }
 
 // kubectl takes each name, and the current context, from the first file that defines it, so Add must not
 // write entries that shadow a later file.
-func TestAddHidesNothing(t *testing.T) {
+func TestAddDoesNotShadowExistingSettings(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		first, later, unwanted string
@@ -108,7 +108,7 @@ func TestAddHidesNothing(t *testing.T) {
 		"no current context on purpose": {first: "contexts: [{name: mine}]", unwanted: "current-context"},
 		"a later current context":       {later: "current-context: mine", unwanted: "current-context"},
 		"later contexts":                {later: "contexts: [{name: mine}]", unwanted: "current-context"},
-		"the same entries later":        {later: prod, unwanted: "prod"},
+		"the same entries later":        {later: prodKubeconfig, unwanted: "prod"},
 		"another cluster later": {later: "clusters: [{name: prod, cluster: {server: mine}}]", unwanted: "prod",
 			refused: true},
 	} {
@@ -119,7 +119,7 @@ func TestAddHidesNothing(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		err = kubeconfig.Files{Path: first, Later: []string{filepath.Join(dir, "missing"), later}}.Add([]byte(prod))
+		err = kubeconfig.Files{Path: first, Later: []string{filepath.Join(dir, "missing"), later}}.Add([]byte(prodKubeconfig))
 		if (err != nil) != tc.refused {
 			t.Errorf("%s: Add error = %v, want refused = %v", name, err, tc.refused)
 		}
@@ -130,14 +130,14 @@ func TestAddHidesNothing(t *testing.T) {
 	}
 }
 
-func TestAddKeepsTheOwner(t *testing.T) {
+func TestAddPreservesFileOwner(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "config")
 	if err := errors.Join(os.WriteFile(file, nil, 0o600), os.Chown(file, 1234, 1234)); err != nil {
 		t.Skip("this needs root:", err)
 	}
 
-	if err := (kubeconfig.Files{Path: file}).Add([]byte(prod)); err != nil {
+	if err := (kubeconfig.Files{Path: file}).Add([]byte(prodKubeconfig)); err != nil {
 		t.Fatal(err)
 	}
 

@@ -20,9 +20,9 @@ import (
 )
 
 // handlerTransport is an http.RoundTripper that passes every request to a handler instead of the network.
-type internet struct{ http.Handler }
+type handlerTransport struct{ http.Handler }
 
-func (i internet) RoundTrip(r *http.Request) (*http.Response, error) {
+func (i handlerTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	w := httptest.NewRecorder()
 	i.ServeHTTP(w, r)
 	return w.Result(), nil
@@ -30,7 +30,7 @@ func (i internet) RoundTrip(r *http.Request) (*http.Response, error) {
 
 // The fake servers follow "Service account issuer discovery" in the Kubernetes documentation. TestChart in
 // e2e uses a real API server.
-func TestIssuer(t *testing.T) {
+func TestIssuerDiscoversURLAndKeys(t *testing.T) {
 	t.Parallel()
 	newKey := func() (ed25519.PrivateKey, string) {
 		public, private, err1 := ed25519.GenerateKey(nil)
@@ -41,8 +41,8 @@ func TestIssuer(t *testing.T) {
 		return private, string(set)
 	}
 
-	key, right := newKey()
-	_, wrong := newKey()
+	key, matchingKeys := newKey()
+	_, otherKeys := newKey()
 	const inCluster, managed = "https://kubernetes.default.svc.cluster.local", "https://oidc.cloud.test/id/A"
 
 	for _, c := range []struct {
@@ -50,16 +50,16 @@ func TestIssuer(t *testing.T) {
 		inside, published string // key sets served by the API server and by the public issuer; empty means 403
 		keys, failure     string
 	}{
-		{name: "the name in the cluster", issuer: inCluster, inside: right, published: right, keys: right},
-		{name: "another name of the API server", issuer: "https://127.0.0.1:6443", inside: right, keys: right},
-		{name: "a public issuer", issuer: managed, inside: right, published: right},
-		{name: "a public issuer, and no right to ask the API server", issuer: managed, published: right},
-		{name: "a public issuer out of reach", issuer: managed, inside: right, failure: "answers 403"},
-		{name: "a public issuer with other keys", issuer: managed, inside: right, published: wrong, failure: "no key of"},
-		{name: "no right to read the keys", issuer: inCluster, published: right, failure: "403 Forbidden"},
-		{name: "other keys", issuer: inCluster, inside: wrong, failure: "no key of"},
+		{name: "the name in the cluster", issuer: inCluster, inside: matchingKeys, published: matchingKeys, keys: matchingKeys},
+		{name: "another name of the API server", issuer: "https://127.0.0.1:6443", inside: matchingKeys, keys: matchingKeys},
+		{name: "a public issuer", issuer: managed, inside: matchingKeys, published: matchingKeys},
+		{name: "a public issuer, and no right to ask the API server", issuer: managed, published: matchingKeys},
+		{name: "a public issuer out of reach", issuer: managed, inside: matchingKeys, failure: "answers 403"},
+		{name: "a public issuer with other keys", issuer: managed, inside: matchingKeys, published: otherKeys, failure: "no key of"},
+		{name: "no right to read the keys", issuer: inCluster, published: matchingKeys, failure: "403 Forbidden"},
+		{name: "other keys", issuer: inCluster, inside: otherKeys, failure: "no key of"},
 		{name: "no key set", issuer: inCluster, inside: "<html>", failure: "not a JSON Web Key Set"},
-		{name: "no URL", issuer: "rke", inside: right, failure: "not an https URL"},
+		{name: "no URL", issuer: "rke", inside: matchingKeys, failure: "not an https URL"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
@@ -80,7 +80,7 @@ func TestIssuer(t *testing.T) {
 			defer server.Close()
 
 			got, err := clientOf(t, server, key, c.issuer).Issuer(t.Context(),
-				&http.Client{Transport: internet{serve(c.published)}})
+				&http.Client{Transport: handlerTransport{serve(c.published)}})
 			switch {
 			case c.failure != "":
 				if err == nil || !strings.Contains(err.Error(), c.failure) {

@@ -16,10 +16,10 @@ import (
 const (
 	password     = "of the port"
 	native, sha2 = mysqlwire.NativePassword, mysqlwire.CachingSHA2
-	nodesNonce   = "01234567890123456789"
+	nodeNonce    = "01234567890123456789"
 )
 
-func admitted(t *testing.T) (net.Conn, tunnel.Guarded) {
+func admitClient(t *testing.T) (net.Conn, tunnel.Guarded) {
 	client, port := net.Pipe()
 	t.Cleanup(func() { client.Close() })
 	guarded, err := (&mysqlport.Port{Password: password}).Admit(port)
@@ -31,8 +31,8 @@ func admitted(t *testing.T) (net.Conn, tunnel.Guarded) {
 
 // runFakeNode acts as the mesh node: it sends a MySQL greeting and accepts any login. It returns everything
 // that it received.
-func playNode(c tunnel.Guarded, method string) string {
-	g := mysqlwire.Greeting{Nonce: []byte(nodesNonce), Capabilities: mysqlwire.Understood, Method: method}
+func runFakeNode(c tunnel.Guarded, method string) string {
+	g := mysqlwire.Greeting{Nonce: []byte(nodeNonce), Capabilities: mysqlwire.Understood, Method: method}
 	for _, b := range mysqlwire.Packet(0, g.Payload()) {
 		_, _ = c.Write([]byte{b}) // a failed write shows up in what the client reads
 	}
@@ -53,7 +53,7 @@ func playNode(c tunnel.Guarded, method string) string {
 func logIn(t *testing.T, x *mysqlwire.Exchange, method string, prove func(method string, nonce []byte) []byte) string {
 	payload, _ := x.Receive()
 	g, err := mysqlwire.ParseGreeting(payload)
-	if err != nil || string(g.Nonce) == nodesNonce {
+	if err != nil || string(g.Nonce) == nodeNonce {
 		t.Fatalf("greeting = %+v, error %v; want a valid greeting whose nonce differs from the node's", g, err)
 	}
 
@@ -79,15 +79,15 @@ func logIn(t *testing.T, x *mysqlwire.Exchange, method string, prove func(method
 	}
 }
 
-func TestOnlyAClientWithThePasswordReachesTheMesh(t *testing.T) {
+func TestOnlyClientWithCorrectPasswordReachesMesh(t *testing.T) {
 	t.Parallel()
 	for _, offered := range []string{native, sha2} {
 		for _, method := range []string{native, sha2, native + "*", sha2 + "*", "client_ed25519"} {
 			for _, typed := range []string{password, "another", ""} {
 				synctest.Test(t, func(t *testing.T) {
-					client, guarded := admitted(t)
+					client, guarded := admitClient(t)
 					got, proof := make(chan string), "none"
-					go func() { got <- playNode(guarded, offered) }()
+					go func() { got <- runFakeNode(guarded, offered) }()
 
 					end := logIn(t, &mysqlwire.Exchange{ReadWriter: client}, method, func(method string, nonce []byte) []byte {
 						proof = string(mysqlwire.Prove(method, typed, nonce))
@@ -116,10 +116,10 @@ func TestOnlyAClientWithThePasswordReachesTheMesh(t *testing.T) {
 	}
 }
 
-func TestAClientReadsWhyThereIsNoTunnel(t *testing.T) {
+func TestClientReceivesTunnelErrorInsteadOfGreeting(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		client, guarded := admitted(t)
+		client, guarded := admitClient(t)
 		guarded.Close()
 		go guarded.Finish(errors.New("sign in first"))
 		payload, _ := (&mysqlwire.Exchange{ReadWriter: client}).Receive()

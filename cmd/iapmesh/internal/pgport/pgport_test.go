@@ -15,36 +15,36 @@ import (
 )
 
 // fakeClient is a client connection whose input is fixed in advance. It records what the port writes to it.
-type client struct {
+type fakeClient struct {
 	net.Conn
-	says   io.Reader
-	gets   bytes.Buffer
-	closed bool
+	input    io.Reader
+	received bytes.Buffer
+	closed   bool
 }
 
-func (c *client) Read(b []byte) (int, error)       { return c.says.Read(b) }
-func (c *client) Write(b []byte) (int, error)      { return c.gets.Write(b) }
-func (c *client) SetDeadline(time.Time) error      { return nil }
-func (c *client) SetWriteDeadline(time.Time) error { return nil }
-func (c *client) Close() error                     { c.closed = true; return nil }
+func (c *fakeClient) Read(b []byte) (int, error)       { return c.input.Read(b) }
+func (c *fakeClient) Write(b []byte) (int, error)      { return c.received.Write(b) }
+func (c *fakeClient) SetDeadline(time.Time) error      { return nil }
+func (c *fakeClient) SetWriteDeadline(time.Time) error { return nil }
+func (c *fakeClient) Close() error                     { c.closed = true; return nil }
 
 func message(kind, body string) string {
 	return kind + string(binary.BigEndian.AppendUint32(nil, uint32(4+len(body)))) + body
 }
 
 var (
-	ssl, gss = message("", "\x04\xd2\x16\x2f"), message("", "\x04\xd2\x16\x30")
-	startup  = message("", "\x00\x03\x00\x02user\x00reader\x00\x00")
-	password = message("p", "secret\x00")
-	asks     = message("R", "\x00\x00\x00\x03")
+	ssl, gss        = message("", "\x04\xd2\x16\x2f"), message("", "\x04\xd2\x16\x30")
+	startup         = message("", "\x00\x03\x00\x02user\x00reader\x00\x00")
+	password        = message("p", "secret\x00")
+	passwordRequest = message("R", "\x00\x00\x00\x03")
 )
 
 func cancel(key string) string { return message("", "\x04\xd2\x16\x2e"+key) }
 
 // accept connects a client that sends the given bytes. It returns the bytes that the port forwards, which
 // are empty if the client is refused.
-func accept(p *pgport.Port, says string) (passed string, c *client, conn *pgport.Conn) {
-	c = &client{says: strings.NewReader(says)}
+func accept(p *pgport.Port, says string) (passed string, c *fakeClient, conn *pgport.Conn) {
+	c = &fakeClient{input: strings.NewReader(says)}
 	conn, err := p.Accept(c)
 	if err != nil {
 		return "", c, nil
@@ -53,27 +53,27 @@ func accept(p *pgport.Port, says string) (passed string, c *client, conn *pgport
 	return string(all), c, conn
 }
 
-func TestOnlyThePasswordOpensThePort(t *testing.T) {
+func TestPortForwardsOnlyAfterCorrectPassword(t *testing.T) {
 	t.Parallel()
-	const wrong, foreign = "C28P01\x00Miapmesh: wrong password", "C08P01\x00"
+	const wrongPassword, protocolViolation = "C28P01\x00Miapmesh: wrong password", "C08P01\x00"
 	for name, tc := range map[string]struct{ says, passed, gets string }{
-		"the password":     {startup + password + "more", startup + "more", asks},
-		"after encryption": {gss + ssl + startup + password, startup, "NN" + asks},
-		"another one":      {startup + message("p", "Secret\x00"), "", wrong},
-		"its beginning":    {startup + message("p", "sec"), "", wrong},
-		"an empty one":     {startup + message("p", ""), "", wrong},
-		"a query":          {startup + message("Q", "secret\x00"), "", wrong},
-		"none":             {startup, "", asks},
-		"a huge one":       {startup + "p\x7f\xff\xff\xff", "", foreign},
-		"a browser":        {"GET / HTTP/1.1\r\n\r\n", "", foreign},
-		"too short":        {message("", "\x00"), "", foreign},
-		"version 2":        {message("", "\x00\x02\x00\x00") + password, "", foreign},
-		"no end":           {ssl + ssl + ssl + startup + password, "", foreign},
+		"the password":     {startup + password + "more", startup + "more", passwordRequest},
+		"after encryption": {gss + ssl + startup + password, startup, "NN" + passwordRequest},
+		"another one":      {startup + message("p", "Secret\x00"), "", wrongPassword},
+		"its beginning":    {startup + message("p", "sec"), "", wrongPassword},
+		"an empty one":     {startup + message("p", ""), "", wrongPassword},
+		"a query":          {startup + message("Q", "secret\x00"), "", wrongPassword},
+		"none":             {startup, "", passwordRequest},
+		"a huge one":       {startup + "p\x7f\xff\xff\xff", "", protocolViolation},
+		"a browser":        {"GET / HTTP/1.1\r\n\r\n", "", protocolViolation},
+		"too short":        {message("", "\x00"), "", protocolViolation},
+		"version 2":        {message("", "\x00\x02\x00\x00") + password, "", protocolViolation},
+		"no end":           {ssl + ssl + ssl + startup + password, "", protocolViolation},
 	} {
 		passed, c, _ := accept(&pgport.Port{Password: "secret"}, tc.says)
-		if passed != tc.passed || !strings.Contains(c.gets.String(), tc.gets) || c.closed != (passed == "") {
+		if passed != tc.passed || !strings.Contains(c.received.String(), tc.gets) || c.closed != (passed == "") {
 			t.Errorf("%s: forwarded %q, client received %q, closed = %v; want %q forwarded, a reply containing %q, and a close only if nothing is forwarded",
-				name, passed, c.gets.String(), c.closed, tc.passed, tc.gets)
+				name, passed, c.received.String(), c.closed, tc.passed, tc.gets)
 		}
 	}
 
@@ -82,7 +82,7 @@ func TestOnlyThePasswordOpensThePort(t *testing.T) {
 	}
 }
 
-func TestOnlyTheKeyOfAnOpenConnectionCancels(t *testing.T) {
+func TestCancelRequestRequiresKeyOfOpenConnection(t *testing.T) {
 	t.Parallel()
 	p, key := &pgport.Port{Password: "secret"}, "1234"+strings.Repeat("k", 32)
 	_, c, conn := accept(p, startup+password)
@@ -100,9 +100,9 @@ func TestOnlyTheKeyOfAnOpenConnectionCancels(t *testing.T) {
 	}
 
 	conn.Finish(errors.New("it would follow a part of a message"))
-	if passed, _, _ := accept(p, cancel(key)); passed != "" || c.gets.String() != asks+greeting {
+	if passed, _, _ := accept(p, cancel(key)); passed != "" || c.received.String() != passwordRequest+greeting {
 		t.Errorf("after Finish: forwarded %q, client received %q; want no cancel request forwarded, and only the password request and greeting received",
-			passed, c.gets.String())
+			passed, c.received.String())
 	}
 }
 
@@ -121,8 +121,8 @@ func FuzzPort(f *testing.F) {
 		for part := range slices.Chunk(answer, 7) {
 			_, _ = conn.Write(part)
 		}
-		if conn.Finish(nil); !bytes.HasSuffix(c.gets.Bytes(), answer) {
-			t.Errorf("client received %q, want it to end with the server's answer %q", c.gets.Bytes(), answer)
+		if conn.Finish(nil); !bytes.HasSuffix(c.received.Bytes(), answer) {
+			t.Errorf("client received %q, want it to end with the server's answer %q", c.received.Bytes(), answer)
 		}
 	})
 }

@@ -14,15 +14,15 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pgport"
 )
 
-const kept = "KEPT2FROM3RUN4TO5RUN"
+const persistentPassword = "KEPT2FROM3RUN4TO5RUN"
 
 // recordingConn records everything that the client writes.
-type overheard struct {
+type recordingConn struct {
 	net.Conn
 	sent *bytes.Buffer
 }
 
-func (c overheard) Write(b []byte) (int, error) {
+func (c recordingConn) Write(b []byte) (int, error) {
 	c.sent.Write(b)
 	return c.Conn.Write(b)
 }
@@ -38,7 +38,7 @@ func logIn(t *testing.T, p *pgport.Port, password string) (sent string, _ error)
 
 	own, other := net.Pipe()
 	defer own.Close()
-	client := overheard{own, &bytes.Buffer{}}
+	client := recordingConn{own, &bytes.Buffer{}}
 	cfg.DialFunc = func(context.Context, string, string) (net.Conn, error) { return client, nil }
 	go func() {
 		if conn, err := p.Accept(other); err == nil {
@@ -50,31 +50,31 @@ func logIn(t *testing.T, p *pgport.Port, password string) (sent string, _ error)
 	return client.sent.String(), err
 }
 
-func TestAKeptPasswordIsProvedBySCRAM(t *testing.T) {
+func TestPersistentPasswordUsesSCRAMAndResistsReplay(t *testing.T) {
 	t.Parallel()
-	p, err := pgport.Keep(kept)
+	p, err := pgport.Keep(persistentPassword)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	sent, err := logIn(t, p, kept)
-	if err != nil || strings.Contains(sent, kept) {
+	sent, err := logIn(t, p, persistentPassword)
+	if err != nil || strings.Contains(sent, persistentPassword) {
 		t.Fatalf("login: error %v, client sent %q; want success without the password on the wire", err, sent)
 	}
 
-	_, err = logIn(t, p, kept+"2")
+	_, err = logIn(t, p, persistentPassword+"2")
 	if refused, _ := errors.AsType[*pgconn.PgError](err); refused == nil || refused.Code != "28P01" {
 		t.Errorf("login with a wrong password: got error %v, want SQLSTATE 28P01", err)
 	}
 
-	for name, says := range map[string]string{"the same bytes again": sent, "the password as it is": startup + message("p", kept+"\x00")} {
-		if passed, c, _ := accept(p, says); passed != "" || !strings.Contains(c.gets.String(), "C28P01") {
+	for name, says := range map[string]string{"the same bytes again": sent, "the password as it is": startup + message("p", persistentPassword+"\x00")} {
+		if passed, c, _ := accept(p, says); passed != "" || !strings.Contains(c.received.String(), "C28P01") {
 			t.Errorf("%s: forwarded %q, client received %q; want nothing forwarded and SQLSTATE 28P01",
-				name, passed, c.gets.String())
+				name, passed, c.received.String())
 		}
 	}
 
-	for _, weak := range []string{"", "short", kept + "\n" + kept, kept + "ä"} {
+	for _, weak := range []string{"", "short", persistentPassword + "\n" + persistentPassword, persistentPassword + "ä"} {
 		if _, err := pgport.Keep(weak); err == nil {
 			t.Errorf("Keep(%q) succeeded, want the weak or malformed password rejected", weak)
 		}
@@ -84,7 +84,7 @@ func TestAKeptPasswordIsProvedBySCRAM(t *testing.T) {
 func FuzzSCRAM(f *testing.F) {
 	f.Add("SCRAM-SHA-256\x00\x00\x00\x00\x0an,,n=,r=ab", "c=biws,r=ab,p="+strings.Repeat("A", 43)+"=")
 	f.Add("SCRAM-SHA-256\x00\xff\xff\xff\xff", "")
-	p, err := pgport.Keep(kept)
+	p, err := pgport.Keep(persistentPassword)
 	if err != nil {
 		f.Fatal(err)
 	}

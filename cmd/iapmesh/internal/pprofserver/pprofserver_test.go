@@ -125,7 +125,7 @@ func TestServesOnlyLocalRequests(t *testing.T) {
 	}
 }
 
-func TestStoppingDeliversTheCPUProfileSoFar(t *testing.T) {
+func TestStopDeliversPartialCPUProfile(t *testing.T) {
 	t.Parallel()
 	url, stop := start(t, patience)
 

@@ -31,7 +31,7 @@ func certificateFor(t *testing.T, host string) (cert, key string) {
 	return cert, key
 }
 
-func TestConsoleAnswersAreChecked(t *testing.T) {
+func TestInterviewValidatesConsoleAnswers(t *testing.T) {
 	t.Parallel()
 	good := consolePlan(t)
 	cert, key := certificateFor(t, "console.example.com")
@@ -67,7 +67,7 @@ func TestConsoleAnswersAreChecked(t *testing.T) {
 		p, said := good, &strings.Builder{}
 		change(&p)
 
-		in := interview(said)
+		in := newInterview(said)
 		_, err := in.Complete(t.Context(), &p)
 		if got := fmt.Sprint(said, err); !strings.Contains(got, want) {
 			t.Errorf("interview output and error do not contain %q:\n%s", want, got)
@@ -81,7 +81,7 @@ func TestConsoleHasOwnCertificateWithACME(t *testing.T) {
 	p.CertFile, p.ACMEDirectory = setup.ACME, "https://"+freeAddress(t)+"/directory"
 	p.Console.Admin = "ana@example.com, email:sso/bob@example.com, group:platform"
 
-	in := interview(&strings.Builder{})
+	in := newInterview(&strings.Builder{})
 	in.IgnoreChecks = true // the CA is down
 	must.Get(in.Complete(t.Context(), &p))
 	must.Do(t, create(t.Context(), &p))
@@ -106,8 +106,8 @@ func TestConsoleHasOwnCertificateWithACME(t *testing.T) {
 
 func TestJoiningProxyCannotServeConsole(t *testing.T) {
 	t.Parallel()
-	s := newJoinScene(t)
-	s.obtainCertificates("")
+	s := newJoinFixture(t)
+	s.enableACME("")
 
 	j := s.joining(s.key("proxy"))
 	j.Console.Enabled = true
@@ -126,7 +126,7 @@ func TestConsoleAdminErrorsDoNotBlameTheRoute(t *testing.T) {
 		p := good
 		p.Console.Admin = admin
 
-		in := interview(&strings.Builder{})
+		in := newInterview(&strings.Builder{})
 		_, err := in.Complete(t.Context(), &p)
 		if got := fmt.Sprint(err); !strings.Contains(got, want) || strings.Contains(got, "allow[0]") {
 			t.Errorf("--console-admin %s: error = %s, want it to contain %q and not allow[0]", admin, got, want)

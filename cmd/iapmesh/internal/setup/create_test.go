@@ -52,12 +52,12 @@ func create(ctx context.Context, p *setup.Plan) error {
 	return err
 }
 
-func TestNothingIsOverwritten(t *testing.T) {
+func TestCreateRefusesToOverwriteExistingFiles(t *testing.T) {
 	t.Parallel()
 	good := goodPlan(t)
 	for _, name := range []string{"etc/node.yaml", "etc/mesh.yaml", "etc/node.yaml.example", "etc/tls.key",
 		"home/admin.json", "data/raft/log"} {
-		p := placed(t, good)
+		p := withTempDirs(t, good)
 		writeSample(t, &p)
 		write(t, filepath.Join(filepath.Dir(p.ConfigDir), name), "mine")
 		before := files(t, &p)
@@ -71,7 +71,7 @@ func TestNothingIsOverwritten(t *testing.T) {
 	}
 }
 
-func TestAFailedRunLeavesNothing(t *testing.T) {
+func TestFailedCreateLeavesNoFilesBehind(t *testing.T) {
 	t.Parallel()
 	p := goodPlan(t)
 	sample := writeSample(t, &p)
@@ -106,11 +106,11 @@ func TestAFailedRunLeavesNothing(t *testing.T) {
 	}
 }
 
-func TestAKilledInstallationIsUndone(t *testing.T) {
+func TestPrepareRollsBackKilledInstallation(t *testing.T) {
 	t.Parallel()
 	good := goodPlan(t)
 	killed := func(done int) (p setup.Plan, before map[string]string, steps int) {
-		p = placed(t, good)
+		p = withTempDirs(t, good)
 		writeSample(t, &p)
 		stage := filepath.Join(p.DataDir, ".setup")
 		write(t, filepath.Join(stage, "raft", "log"), "state")
@@ -145,7 +145,7 @@ func TestAKilledInstallationIsUndone(t *testing.T) {
 	}
 }
 
-func TestRootSetsUpForTheOwnerOfTheDataDirectory(t *testing.T) {
+func TestCreateAsRootSetsOwnershipForServiceUser(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {
 		t.Skip("only root can change the owner of files")
@@ -178,11 +178,11 @@ func TestRootSetsUpForTheOwnerOfTheDataDirectory(t *testing.T) {
 
 // The test simulates a data directory owner who plants a symlink after Create has found the directory
 // empty.
-func TestNoLinkIsFollowedOutOfTheDataDirectory(t *testing.T) {
+func TestInstallDoesNotFollowSymlinksOutOfDataDir(t *testing.T) {
 	t.Parallel()
 	good := goodPlan(t)
 	for _, link := range []string{"raft", ".setup"} {
-		p := placed(t, good)
+		p := withTempDirs(t, good)
 		outside := filepath.Join(filepath.Dir(p.DataDir), "outside")
 		write(t, filepath.Join(outside, "private"), "of root")
 		must.Do(t, os.Mkdir(p.ConfigDir, 0o700), os.Mkdir(p.DataDir, 0o700),
@@ -202,7 +202,7 @@ func TestNoLinkIsFollowedOutOfTheDataDirectory(t *testing.T) {
 	}
 }
 
-func TestASocketIsCheckedForTheUserOfTheNode(t *testing.T) {
+func TestUpstreamSocketAccessIsCheckedForNodeUser(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {
 		t.Skip("only root can run setup for another user")
@@ -225,7 +225,7 @@ func TestASocketIsCheckedForTheUserOfTheNode(t *testing.T) {
 		warns       bool
 	}{{0o755, 0o755, true}, {0o700, 0o666, true}, {0o755, 0o666, false}} {
 		must.Do(t, os.Chmod(dir, c.dir), os.Chmod(socket, c.socket))
-		p, in := good, interview(&strings.Builder{})
+		p, in := good, newInterview(&strings.Builder{})
 		warnings, err := in.Complete(t.Context(), &p)
 		all := strings.Join(warnings, "\n")
 		if err != nil || strings.Contains(all, dir+":") != (c.dir == 0o700) ||

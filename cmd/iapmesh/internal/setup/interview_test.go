@@ -45,7 +45,7 @@ func planWithProvider(t *testing.T, lax bool, rejectedScopes ...string) setup.Pl
 	must.Do(t, err)
 
 	sso := httptest.NewUnstartedServer(nil)
-	p := placed(t, setup.Plan{Provider: "oidc", Issuer: "https://" + sso.Listener.Addr().String(),
+	p := withTempDirs(t, setup.Plan{Provider: "oidc", Issuer: "https://" + sso.Listener.Addr().String(),
 		ProviderCA: string(authority.CertPEM()), Host: "app.example.com", SignInHost: "auth.example.com",
 		ClientID: "iapmesh", ClientSecret: "the-secret", Allow: "example.com", Name: "ctl-1", Region: "main",
 		ListenProxy: freeAddress(t), ListenMesh: freeAddress(t)})
@@ -87,7 +87,7 @@ func planWithProvider(t *testing.T, lax bool, rejectedScopes ...string) setup.Pl
 }
 
 // withTempDirs returns a copy of the plan with fresh directories, all under the parent of ConfigDir.
-func placed(t *testing.T, p setup.Plan) setup.Plan {
+func withTempDirs(t *testing.T, p setup.Plan) setup.Plan {
 	t.Helper()
 	dir := t.TempDir()
 	p.ConfigDir, p.DataDir = filepath.Join(dir, "etc"), filepath.Join(dir, "data")
@@ -95,7 +95,7 @@ func placed(t *testing.T, p setup.Plan) setup.Plan {
 	return p
 }
 
-func interview(said io.StringWriter) setup.Interview {
+func newInterview(said io.StringWriter) setup.Interview {
 	return setup.Interview{
 		Say: func(line string) { _, _ = said.WriteString(line + "\n") },
 		LookupHost: func(_ context.Context, host string) ([]string, error) {
@@ -107,7 +107,7 @@ func interview(said io.StringWriter) setup.Interview {
 	}
 }
 
-func TestEachAnswerIsChecked(t *testing.T) {
+func TestInterviewValidatesEachAnswer(t *testing.T) {
 	t.Parallel()
 	good, other := goodPlan(t), planWithProvider(t, true)
 	down := freeAddress(t)
@@ -171,7 +171,7 @@ func TestEachAnswerIsChecked(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			p, said := good, &strings.Builder{}
 			c.change(&p)
-			in := interview(said)
+			in := newInterview(said)
 			in.IgnoreChecks = c.ignore
 
 			warnings, err := in.Complete(t.Context(), &p)
@@ -197,7 +197,7 @@ func TestEachAnswerIsChecked(t *testing.T) {
 	}
 }
 
-func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
+func TestInterviewRepeatsPromptAfterInvalidAnswer(t *testing.T) {
 	t.Parallel()
 	p, down := goodPlan(t), freeAddress(t)
 	script := [][2]string{
@@ -213,7 +213,7 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 	}
 
 	p.Host, p.SignInHost, p.Upstream, p.Allow = "", "", "", ""
-	in := interview(&strings.Builder{})
+	in := newInterview(&strings.Builder{})
 	in.Ask = func(prompt string, _ bool) (string, error) {
 		if len(script) == 0 || script[0][0] != prompt {
 			t.Fatalf("prompt = %q, want the first of the remaining script %q", prompt, script)
@@ -240,11 +240,11 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 	}
 }
 
-func TestEveryoneIsRefusedWhereAnybodyGetsAnAccount(t *testing.T) {
+func TestAllowEveryoneIsRefusedForPublicProviders(t *testing.T) {
 	t.Parallel()
 	p := goodPlan(t)
 	p.Provider, p.Issuer, p.Allow = "github", "https://"+freeAddress(t), setup.Everyone
-	in := interview(&strings.Builder{})
+	in := newInterview(&strings.Builder{})
 	in.IgnoreChecks = true
 	if _, err := in.Complete(t.Context(), &p); err != nil {
 		t.Errorf("--allow everyone with a self-hosted GitHub server: got error %v, want success", err)

@@ -32,20 +32,20 @@ import (
 
 // joinFixture is a single-node mesh. A mesh allows only a burst of 20 join dry runs, so each test starts
 // its own.
-type joinScene struct {
+type joinFixture struct {
 	*nodetest.Mesh
-	t    *testing.T
-	next func() string // returns a free address
-	said strings.Builder
+	t      *testing.T
+	next   func() string // returns a free address
+	output strings.Builder
 }
 
-func newJoinScene(t *testing.T) *joinScene {
+func newJoinFixture(t *testing.T) *joinFixture {
 	t.Helper()
-	return &joinScene{Mesh: nodetest.Start(t, "eu-west"), t: t, next: nodetest.Addresses(t)}
+	return &joinFixture{Mesh: nodetest.Start(t, "eu-west"), t: t, next: nodetest.Addresses(t)}
 }
 
 // key issues a single-use provisioning key for a proxy in us-east.
-func (s *joinScene) key(name string, adjust ...func(*iapmeshv1.IssueKeyRequest)) nodetest.Key {
+func (s *joinFixture) key(name string, adjust ...func(*iapmeshv1.IssueKeyRequest)) nodetest.Key {
 	return s.IssueKey(name, func(r *iapmeshv1.IssueKeyRequest) {
 		r.Regions, r.MaxUses = []string{"us-east"}, proto.Uint32(1)
 		for _, f := range adjust {
@@ -55,15 +55,15 @@ func (s *joinScene) key(name string, adjust ...func(*iapmeshv1.IssueKeyRequest))
 }
 
 // joining returns a join plan with only the key, a name, and the fields for which the command has defaults.
-func (s *joinScene) joining(key nodetest.Key) *setup.Joining {
+func (s *joinFixture) joining(key nodetest.Key) *setup.Joining {
 	s.t.Helper()
 	secret, err := keyring.ParseSecret(read(s.t, key.File))
 	must.Do(s.t, err)
-	return &setup.Joining{Plan: placed(s.t, setup.Plan{Name: "px-1", ListenMesh: s.next(), ListenProxy: s.next()}),
+	return &setup.Joining{Plan: withTempDirs(s.t, setup.Plan{Name: "px-1", ListenMesh: s.next(), ListenProxy: s.next()}),
 		ListenGossip: s.next(), Mesh: []string{s.In("eu-west").API()}, Key: secret, Patience: nodetest.Patience}
 }
 
-func (s *joinScene) certify(j *setup.Joining, hosts ...string) {
+func (s *joinFixture) certify(j *setup.Joining, hosts ...string) {
 	s.t.Helper()
 	authority, err := ca.Open(s.t.TempDir(), "localhost")
 	must.Do(s.t, err)
@@ -72,14 +72,14 @@ func (s *joinScene) certify(j *setup.Joining, hosts ...string) {
 }
 
 // complete runs the join interview without a terminal.
-func (s *joinScene) complete(j *setup.Joining) (warnings string, err error) {
-	s.said.Reset()
-	in := interview(&s.said)
+func (s *joinFixture) complete(j *setup.Joining) (warnings string, err error) {
+	s.output.Reset()
+	in := newInterview(&s.output)
 	all, err := in.CompleteJoin(s.t.Context(), j)
 	return strings.Join(all, "\n"), err
 }
 
-func (s *joinScene) refuses(j *setup.Joining, says string) {
+func (s *joinFixture) refuses(j *setup.Joining, says string) {
 	s.t.Helper()
 	if _, err := s.complete(j); err == nil || !strings.Contains(err.Error(), says) {
 		s.t.Errorf("join interview: want an error containing %q, got %v", says, err)
@@ -87,7 +87,7 @@ func (s *joinScene) refuses(j *setup.Joining, says string) {
 }
 
 // joins writes the node's files and runs a node from them until the mesh reports it as active.
-func (s *joinScene) joins(j *setup.Joining) *iapmeshv1.Node {
+func (s *joinFixture) joins(j *setup.Joining) *iapmeshv1.Node {
 	s.t.Helper()
 	_, err := setup.WriteJoin(s.t.Context(), j)
 	must.Do(s.t, err)
@@ -117,17 +117,17 @@ func (s *joinScene) joins(j *setup.Joining) *iapmeshv1.Node {
 	return joined
 }
 
-func (s *joinScene) obtainCertificates(more string) {
+func (s *joinFixture) enableACME(more string) {
 	s.Apply(strings.Replace(s.Configuration(), "jwks_max_age:",
 		`acme: {directory_url: "https://`+s.next()+`/directory"`+more+"}\njwks_max_age:", 1))
 }
 
-func TestJoinAsksOnlyWhatTheKeyDoesNotSay(t *testing.T) {
+func TestJoinPromptsOnlyForValuesMissingFromKey(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	s := newJoinScene(t)
-	s.obtainCertificates("")
+	s := newJoinFixture(t)
+	s.enableACME("")
 	anyRegion := func(r *iapmeshv1.IssueKeyRequest) { r.Regions = nil }
 
 	for _, c := range []struct {
@@ -145,7 +145,7 @@ func TestJoinAsksOnlyWhatTheKeyDoesNotSay(t *testing.T) {
 		answers := append([]string{text[:len(text)-1], text}, c.answers...)
 
 		var prompts []string
-		in := interview(&s.said)
+		in := newInterview(&s.output)
 		in.Ask = func(prompt string, secret bool) (string, error) {
 			word, _, _ := strings.Cut(strings.Fields(prompt)[0], ":")
 			if prompts = append(prompts, word); len(prompts) > len(answers) || secret != (word == "Provisioning") {
@@ -158,11 +158,11 @@ func TestJoinAsksOnlyWhatTheKeyDoesNotSay(t *testing.T) {
 		if diff := cmp.Diff(append([]string{"Provisioning", "Provisioning"}, c.prompts...), prompts); diff != "" ||
 			err != nil || len(warnings) > 0 {
 			t.Fatalf("CompleteJoin: error %v, warnings %q, want neither; prompts (-want +got): %s\n%s",
-				err, warnings, diff, &s.said)
+				err, warnings, diff, &s.output)
 		}
 
-		if yaml := j.NodeYAML(); strings.Contains(yaml, "tls") || strings.Contains(yaml+s.said.String(), text[22:40]) {
-			t.Errorf("node.yaml or the output contains TLS settings or the key's secret, want neither:\n%s\n%s", yaml, &s.said)
+		if yaml := j.NodeYAML(); strings.Contains(yaml, "tls") || strings.Contains(yaml+s.output.String(), text[22:40]) {
+			t.Errorf("node.yaml or the output contains TLS settings or the key's secret, want neither:\n%s\n%s", yaml, &s.output)
 		}
 		if uses := s.Key(c.key.ID).Key.Uses; uses != 0 {
 			t.Errorf("key uses after the interview = %d, want 0", uses)
@@ -173,14 +173,14 @@ func TestJoinAsksOnlyWhatTheKeyDoesNotSay(t *testing.T) {
 	}
 }
 
-func TestJoinFindsASlipBeforeTheKeyIsUsed(t *testing.T) {
+func TestJoinCatchesMistakesWithoutUsingKey(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	s := newJoinScene(t)
+	s := newJoinFixture(t)
 	key := s.key("one")
 
-	for says, slip := range map[string]func(*setup.Joining){
+	for says, mistake := range map[string]func(*setup.Joining){
 		"regions: ap-south is not among":         func(j *setup.Joining) { j.Region = "ap-south" },
 		"does not grant the role control":        func(j *setup.Joining) { j.Roles = []string{"control"} },
 		`roles[0] "proxi"`:                       func(j *setup.Joining) { j.Roles = []string{"proxi"} },
@@ -191,7 +191,7 @@ func TestJoinFindsASlipBeforeTheKeyIsUsed(t *testing.T) {
 		"without a port":                         func(j *setup.Joining) { j.Address = "127.0.0.1:7443" },
 	} {
 		j := s.joining(key)
-		slip(j)
+		mistake(j)
 		s.refuses(j, says)
 	}
 	if uses := s.Key(key.ID).Key.Uses; uses != 0 {
@@ -240,12 +240,12 @@ func behindNAT(t *testing.T, to string) string {
 	return l.Addr().String()
 }
 
-func TestJoinSaysWhetherTheMeshReachesTheMachine(t *testing.T) {
+func TestJoinReportsWhetherMeshCanReachMachine(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	s := newJoinScene(t)
-	s.obtainCertificates("")
+	s := newJoinFixture(t)
+	s.enableACME("")
 	const reaches = "ok: the mesh can reach this machine"
 	key, nat := s.key("one"), behindNAT(t, s.In("eu-west").API())
 	withAddress := func(address string) *setup.Joining {
@@ -256,35 +256,35 @@ func TestJoinSaysWhetherTheMeshReachesTheMachine(t *testing.T) {
 
 	s.refuses(withAddress("127.0.0.2"), "the mesh cannot reach 127.0.0.2:")
 	if warnings, err := s.complete(withAddress("127.0.0.1")); err != nil ||
-		!strings.Contains(warnings, "cannot determine whether the mesh can reach") || strings.Contains(s.said.String(), reaches) {
+		!strings.Contains(warnings, "cannot determine whether the mesh can reach") || strings.Contains(s.output.String(), reaches) {
 		t.Errorf("advertised address differs from the source address: error %v, want success with a warning that reachability cannot be determined:\n%s",
-			err, &s.said)
+			err, &s.output)
 	}
 
 	control := s.joining(s.key("control", func(r *iapmeshv1.IssueKeyRequest) {
 		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}
 	}))
-	if _, err := s.complete(control); err != nil || !strings.Contains(s.said.String(),
+	if _, err := s.complete(control); err != nil || !strings.Contains(s.output.String(),
 		reaches+" at "+control.ListenMesh+" (TCP), "+control.ListenGossip+" (TCP), "+control.ListenGossip+" (UDP)") {
-		t.Errorf("control node: error %v, want success and its mesh and gossip ports reported reachable:\n%s", err, &s.said)
+		t.Errorf("control node: error %v, want success and its mesh and gossip ports reported reachable:\n%s", err, &s.output)
 	}
 	control.Address = setup.NoAddress
 	s.refuses(control, "only proxy-only nodes")
 
 	site := withAddress("")
 	if warnings, err := s.complete(site); err != nil || !strings.Contains(warnings, "behind NAT") {
-		t.Fatalf("site behind NAT: error %v, want success with a \"behind NAT\" warning:\n%s", err, &s.said)
+		t.Fatalf("site behind NAT: error %v, want success with a \"behind NAT\" warning:\n%s", err, &s.output)
 	}
 	if n := s.joins(site); !n.Addresses.DialOut {
 		t.Errorf("node behind NAT = %v, want DialOut set", n)
 	}
 }
 
-func TestJoinSaysWhetherTheMachineReachesTheControlNodes(t *testing.T) {
+func TestJoinFailsIfControlNodeIsUnreachable(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	s := newJoinScene(t)
+	s := newJoinFixture(t)
 	j := s.joining(s.IssuePrivateKey("plant", "plant-*"))
 	first := s.In("eu-west")
 	first.Stop()
@@ -293,11 +293,11 @@ func TestJoinSaysWhetherTheMachineReachesTheControlNodes(t *testing.T) {
 	s.refuses(j, "cannot reach the control node in region eu-west")
 }
 
-func TestAControlNodeThatDoesNotLeadAnswersWhileItsViewIsCurrent(t *testing.T) {
+func TestFollowerAnswersJoinCheckOnlyWithCurrentView(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	s := newJoinScene(t)
+	s := newJoinFixture(t)
 	second := s.AddNode("ap-south", "control")
 	j := s.joining(s.IssuePrivateKey("plant", "plant-*"))
 	j.Mesh = []string{second.API()}
@@ -312,11 +312,11 @@ func TestAControlNodeThatDoesNotLeadAnswersWhileItsViewIsCurrent(t *testing.T) {
 	s.refuses(j, "cannot reach a leader")
 }
 
-func TestJoinAsksForTheCertificatesThatTheMeshLacks(t *testing.T) {
+func TestJoinRequiresCertificatesThatMeshLacks(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	s := newJoinScene(t)
+	s := newJoinFixture(t)
 	key := s.key("one")
 	s.refuses(s.joining(key), "the mesh does not manage a certificate for auth.localhost, billing.localhost, echo.localhost: "+
 		"cannot prompt without a terminal: specify --tls-cert")
@@ -325,7 +325,7 @@ func TestJoinAsksForTheCertificatesThatTheMeshLacks(t *testing.T) {
 	s.certify(j, "other.localhost")
 	s.refuses(j, "does not cover any of the mesh's hosts")
 
-	s.obtainCertificates(", hosts: [auth.localhost]")
+	s.enableACME(", hosts: [auth.localhost]")
 	s.certify(j, nodetest.EchoHost)
 	if warnings, err := s.complete(j); err != nil || !strings.Contains(warnings, "does not cover billing.localhost:") {
 		t.Fatalf("join interview: error %v, warnings %q; want success with a warning that billing.localhost is not covered",
@@ -340,7 +340,7 @@ func siteWithoutMesh(t *testing.T) *setup.Joining {
 	t.Helper()
 	key, err := keyring.GenerateKey([32]byte{}, nil)
 	must.Do(t, err)
-	return &setup.Joining{Plan: placed(t, setup.Plan{Name: "px-1", Region: "plant"}), Key: key,
+	return &setup.Joining{Plan: withTempDirs(t, setup.Plan{Name: "px-1", Region: "plant"}), Key: key,
 		Roles: []string{"proxy"}, Address: setup.NoAddress, Mesh: []string{"ctl.example.com:7443"}}
 }
 
@@ -352,8 +352,8 @@ func TestJoinOverwritesNothing(t *testing.T) {
 		write(t, filepath.Join(filepath.Dir(j.ConfigDir), name), "mine")
 		before := files(t, &j.Plan)
 
-		_, written := setup.WriteJoin(t.Context(), j)
-		for _, err := range []error{setup.PrepareJoin(j), written} {
+		_, writeErr := setup.WriteJoin(t.Context(), j)
+		for _, err := range []error{setup.PrepareJoin(j), writeErr} {
 			if err == nil || !strings.Contains(err.Error(), filepath.Base(name)) {
 				t.Errorf("join with an existing %s: got error %v, want one that names the file", name, err)
 			}
@@ -364,7 +364,7 @@ func TestJoinOverwritesNothing(t *testing.T) {
 	}
 }
 
-func TestOnlyTheUserOfTheNodeReadsItsKey(t *testing.T) {
+func TestJoinKeyFileIsReadableOnlyByNodeUser(t *testing.T) {
 	t.Parallel()
 	j, user := siteWithoutMesh(t), os.Geteuid()
 	if root := filepath.Dir(j.ConfigDir); user == 0 {
@@ -385,12 +385,12 @@ func TestOnlyTheUserOfTheNodeReadsItsKey(t *testing.T) {
 	}
 }
 
-func TestJoinWithAKeyThatDemandsAToken(t *testing.T) {
+func TestJoinWithKeyThatRequiresPlatformToken(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	s, platform := newJoinScene(t), platformtest.Start(t)
-	s.obtainCertificates("")
+	s, platform := newJoinFixture(t), platformtest.Start(t)
+	s.enableACME("")
 	secret := s.NewSecret().AsPublic()
 	key := nodetest.Key{ID: secret.ID(), File: filepath.Join(t.TempDir(), "key")}
 	s.Issue("pods", nil, func(r *iapmeshv1.IssueKeyRequest) {
@@ -430,11 +430,11 @@ func TestJoinWithAKeyThatDemandsAToken(t *testing.T) {
 	s.refuses(byFile, "the token has admitted another node")
 }
 
-func TestASiteUsesTheEntrance(t *testing.T) {
+func TestJoinUsesTunnelEndpointOnlyIfUsable(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	s := newJoinScene(t)
+	s := newJoinFixture(t)
 	key, entrance := s.IssuePrivateKey("plant", "plant-*"), s.In("eu-west").Config().Listen.Proxy
 	setEntrance := func(address string) {
 		s.Apply(strings.Replace(s.Configuration(), "jwks_max_age:", `entrance: "`+address+"\"\njwks_max_age:", 1))
@@ -458,9 +458,9 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 	}
 
 	setEntrance(entrance)
-	told, found := s.joining(key), s.joining(key)
-	told.Name, told.Mesh, told.Entrance = "px-2", nil, entrance
-	for _, j := range []*setup.Joining{told, found} {
+	explicit, discovered := s.joining(key), s.joining(key)
+	explicit.Name, explicit.Mesh, explicit.Entrance = "px-2", nil, entrance
+	for _, j := range []*setup.Joining{explicit, discovered} {
 		warnings, err := s.complete(j)
 		if yaml := j.NodeYAML(); err != nil || !strings.Contains(yaml, `entrance: "`+entrance) || strings.Contains(yaml, "addresses") {
 			t.Fatalf("working tunnel endpoint: error %v, warnings %q; want the entrance and no addresses in node.yaml:\n%s",
@@ -469,10 +469,10 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 		s.joins(j)
 	}
 
-	request, err := (&node.Config{Entrance: entrance}).DryRunRequest(told.Key)
+	request, err := (&node.Config{Entrance: entrance}).DryRunRequest(explicit.Key)
 	must.Do(t, err)
 	for _, body := range []*iapmeshv1.CheckJoinBody{
-		{}, {Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, MeshAddress: told.ListenMesh, Nonce: make([]byte, 16)},
+		{}, {Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, MeshAddress: explicit.ListenMesh, Nonce: make([]byte, 16)},
 	} {
 		if _, err := request.Check(t.Context(), body, nodetest.Patience); err == nil || !strings.Contains(err.Error(), "(entrance) only accepts") {
 			t.Errorf("join check %v through the tunnel endpoint: got error %v, want \"(entrance) only accepts\"", body, err)

@@ -16,7 +16,7 @@ import (
 
 func open(t *testing.T, file, address string) (*setup.Opened, error) {
 	t.Helper()
-	in := interview(&strings.Builder{})
+	in := newInterview(&strings.Builder{})
 	return in.Open(t.Context(), setup.Opening{File: file, Address: address})
 }
 
@@ -91,9 +91,9 @@ func TestOpenAdvertisesOwnHTTPSListener(t *testing.T) {
 	}
 }
 
-func TestOpenKeepsOwnerModeAndLink(t *testing.T) {
+func TestOpenPreservesGroupModeAndSymlink(t *testing.T) {
 	t.Parallel()
-	p := placed(t, setup.Plan{Name: "ctl-1", Region: "main", Host: "app.example.com", CertFile: setup.ACME,
+	p := withTempDirs(t, setup.Plan{Name: "ctl-1", Region: "main", Host: "app.example.com", CertFile: setup.ACME,
 		ListenProxy: setup.DefaultListenProxy, ListenMesh: "127.0.0.1:7443"})
 	link, group := filepath.Join(t.TempDir(), "node.yaml"), os.Getegid()
 	if os.Geteuid() == 0 {
@@ -114,7 +114,7 @@ func TestOpenKeepsOwnerModeAndLink(t *testing.T) {
 	}
 }
 
-func TestOpenWarnsOfAnAddressOfAnotherMachine(t *testing.T) {
+func TestOpenWarnsAboutNonLocalAddress(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "node.yaml")
 	write(t, file, "name: ctl-1\nregion: main\nroles: [control]\nlisten: {mesh: \"127.0.0.1:7443\"}\n")
@@ -137,13 +137,13 @@ func TestOpenWarnsOfAnAddressOfAnotherMachine(t *testing.T) {
 	}
 }
 
-func TestOpenWarnsIfTheProfileLosesItsAddress(t *testing.T) {
+func TestOpenWarnsIfProfileAddressBecomesUnreachable(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "node.yaml")
 	write(t, file, "name: ctl-1\nregion: main\nroles: [control]\nlisten: {mesh: '127.0.0.1:7443'}\n")
 
 	for listen, want := range map[string]bool{"": false, ":7443": false, ":7000": true, "192.0.2.1:7443": true} {
-		in := interview(&strings.Builder{})
+		in := newInterview(&strings.Builder{})
 		opened, err := in.Open(t.Context(),
 			setup.Opening{File: file, Address: "192.0.2.1", ListenMesh: listen, DryRun: true})
 		must.Do(t, err)
@@ -154,7 +154,7 @@ func TestOpenWarnsIfTheProfileLosesItsAddress(t *testing.T) {
 	}
 }
 
-func TestOpenRefusesAndChangesNothing(t *testing.T) {
+func TestOpenRejectsBadInputWithoutChangingFile(t *testing.T) {
 	t.Parallel()
 	const node = "name: ctl-1\nregion: main\n"
 	const good = node + "roles: [control]\nlisten: {mesh: \"127.0.0.1:7443\"}\n"

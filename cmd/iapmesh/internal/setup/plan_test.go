@@ -57,7 +57,7 @@ func TestReleasedAllowAnswersKeepTheirMeaning(t *testing.T) {
 	})
 }
 
-func TestAllowAcceptsTheConsolesForms(t *testing.T) {
+func TestAllowAcceptsConsoleSubjectSyntax(t *testing.T) {
 	t.Parallel()
 	checkRules(t, map[string]string{
 		"eng":                     `[{"groups":["okta/eng"]}]`,

@@ -28,7 +28,7 @@ func completeAtPrompt(t *testing.T, p *setup.Plan) {
 		"Continue anyway? [y/N]: ": "y"}
 	p.CertFile, p.KeyFile = "", ""
 
-	in := interview(&strings.Builder{})
+	in := newInterview(&strings.Builder{})
 	in.Ask = func(prompt string, _ bool) (string, error) {
 		if answer, ok := answers[prompt]; ok {
 			return answer, nil
@@ -39,7 +39,7 @@ func completeAtPrompt(t *testing.T, p *setup.Plan) {
 	must.Do(t, err)
 }
 
-func TestCertificateFromPromptIsOnlyStored(t *testing.T) {
+func TestPromptedCertificateIsStoredInMeshNotOnDisk(t *testing.T) {
 	t.Parallel()
 	p := goodPlan(t)
 	completeAtPrompt(t, &p)
@@ -80,9 +80,9 @@ func TestCertificateFromPromptIsOnlyStored(t *testing.T) {
 func TestCertificateIsCopiedIfFromFlagOrInvalid(t *testing.T) {
 	t.Parallel()
 	flagged := goodPlan(t)
-	expired := placed(t, flagged)
+	expired := withTempDirs(t, flagged)
 
-	in := interview(&strings.Builder{})
+	in := newInterview(&strings.Builder{})
 	in.Ask = func(prompt string, _ bool) (string, error) { return "", errors.New("unexpected prompt: " + prompt) }
 	must.Get(in.Complete(t.Context(), &flagged))
 
@@ -104,7 +104,7 @@ func TestJoinAsksForNoCertificateIfStoredOnesCoverEveryHost(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	s := newJoinScene(t)
+	s := newJoinFixture(t)
 	key := s.key("one")
 	client := must.Get(s.Profile().Dial())
 	defer client.Close()

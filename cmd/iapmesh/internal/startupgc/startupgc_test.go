@@ -40,7 +40,7 @@ func TestFirstCollectionRestoresDefault(t *testing.T) {
 	}
 }
 
-func TestEnvironmentTakesPrecedence(t *testing.T) {
+func TestGOGCEnvironmentVariableTakesPrecedence(t *testing.T) {
 	start(t, "100")
 	if got := currentGOGC(); got != 100 {
 		t.Errorf("GOGC is %d, want 100", got)

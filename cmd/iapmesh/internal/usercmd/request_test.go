@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-func TestTheSecondApproverReadsWhatTheFirstHasGranted(t *testing.T) {
+func TestSecondApproverSeesDurationGrantedByFirst(t *testing.T) {
 	t.Parallel()
 	for first, want := range map[int64]string{0: "2 hours", 7200: "2 hours", 1800: "30 minutes (asked for 2 hours)"} {
 		if got := durationToGrant(login.AccessRequest{State: login.RequestOpen, Seconds: 7200, FirstSeconds: first}); got != want {

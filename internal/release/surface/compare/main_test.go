@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/surface"
 )
 
-func TestReport(t *testing.T) {
+func TestReportPrintsEachComparisonAndFailsOnProblems(t *testing.T) {
 	t.Parallel()
 	fine := func() ([]string, error) { return nil, nil }
 	for want, first := range map[string]func() ([]string, error){
@@ -34,7 +34,7 @@ func TestReport(t *testing.T) {
 // apidiff exits with status 0 even when it has findings, and writes notes to standard error. This test is
 // not parallel, because a script cannot be executed while another test's child process holds it open for
 // writing.
-func TestFindingsOfAPIDiff(t *testing.T) {
+func TestGoBreaksParsesAPIDiffOutput(t *testing.T) {
 	dir := t.TempDir()
 	apidiff := filepath.Join(dir, "apidiff")
 	script := "#!/bin/sh\necho 'Ignoring internal package' >&2\n[ \"$2\" = -w ] || echo '- ./node.Run: removed'\n"
@@ -53,7 +53,7 @@ func TestFindingsOfAPIDiff(t *testing.T) {
 	}
 }
 
-func TestUnlistedNameFailsTheCheck(t *testing.T) {
+func TestReportNewNamesFailsForUnlistedName(t *testing.T) {
 	t.Parallel()
 	var out strings.Builder
 	if err := reportNewNames(&out, nil); err != nil {

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
 )
 
-func TestAProviderIsGreenOnlyIfItHasAnswered(t *testing.T) {
+func TestProviderIsHealthyOnlyIfItResponded(t *testing.T) {
 	t.Parallel()
 	answered := &providerAnswer{}
 	for name, tc := range map[string]struct {

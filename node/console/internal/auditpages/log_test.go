@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/web/webtest"
 )
 
-func TestDaysBeginAndEndInTheirZone(t *testing.T) {
+func TestDateRangeUsesGivenTimeZone(t *testing.T) {
 	t.Parallel()
 	for in, want := range map[[3]string]string{
 		{"2026-12-01", "2026-12-02", ""}:                 "2026-12-01T00:00:00Z 2026-12-03T00:00:00Z",
@@ -35,7 +35,7 @@ func TestDaysBeginAndEndInTheirZone(t *testing.T) {
 	}
 }
 
-func TestAnExportThatLacksRecordsSaysSoInItsNameAndItsFirstRow(t *testing.T) {
+func TestIncompleteExportIsMarkedInFilenameAndFirstRow(t *testing.T) {
 	t.Parallel()
 	for want, c := range map[string]struct {
 		matches uint64
@@ -60,7 +60,7 @@ func TestAnExportThatLacksRecordsSaysSoInItsNameAndItsFirstRow(t *testing.T) {
 	}
 }
 
-func TestAnExportLeavesOutTheOutputOfTerminals(t *testing.T) {
+func TestExportOmitsTerminalOutput(t *testing.T) {
 	t.Parallel()
 	output := access.Record{Record: audit.Record{Kind: audit.KindOutcome}.With("event", "output")}
 	for matches, lines := range map[uint64]int{1: 1, 2: 2} { // the header, plus a row about omitted records if there are any
@@ -75,7 +75,7 @@ func TestAnExportLeavesOutTheOutputOfTerminals(t *testing.T) {
 	}
 }
 
-func TestANodeMakesOneExportAtATime(t *testing.T) {
+func TestNodeRunsOneExportAtATime(t *testing.T) {
 	t.Parallel()
 	r, w := webtest.NewRequest("/", nil, nil), httptest.NewRecorder()
 	r.Writer = w
@@ -88,7 +88,7 @@ func TestANodeMakesOneExportAtATime(t *testing.T) {
 	}
 }
 
-func TestHeadingCountsARelayedRequestOnce(t *testing.T) {
+func TestHeadingCountsRelayedRequestOnce(t *testing.T) {
 	t.Parallel()
 	decision := func(node string) access.Record {
 		return access.Record{Record: audit.Record{Kind: audit.KindDecision, Node: node, RequestID: "r", Decision: audit.Allow}}

@@ -62,7 +62,7 @@ func TestRecordingPageCountIsBounded(t *testing.T) {
 	}
 }
 
-func TestRecordingLengthExcludesALateEnd(t *testing.T) {
+func TestRecordingLengthExcludesIdleTimeBeforeEnd(t *testing.T) {
 	t.Parallel()
 	var o recordingOutline
 	for i, event := range []string{"shell", "output", "exit", "end"} {
@@ -121,7 +121,7 @@ func TestRecordingSearchIsBoundedAndContinues(t *testing.T) {
 	}
 }
 
-func TestRecordingOfALostProxyIsNotShownAsOpen(t *testing.T) {
+func TestRecordingOfLostProxyIsNotShownAsOpen(t *testing.T) {
 	t.Parallel()
 	began := time.Unix(100, 0)
 	r := webtest.NewRequest("/", map[string]*keyring.Node{
@@ -144,7 +144,7 @@ func TestRecordingOfALostProxyIsNotShownAsOpen(t *testing.T) {
 	}
 }
 
-func TestAWideTerminalGetsTheWholePage(t *testing.T) {
+func TestWideTerminalUsesFullPageWidth(t *testing.T) {
 	t.Parallel()
 	for columns, want := range map[int64]bool{100: false, 101: true} {
 		page := recordingPage{Film: &replay.Film{Frames: [][]int64{{0, 80}, {1, columns}, {2, 80}}}}
@@ -154,22 +154,22 @@ func TestAWideTerminalGetsTheWholePage(t *testing.T) {
 	}
 }
 
-func TestALongRecordingHasParts(t *testing.T) {
+func TestLongRecordingIsSplitIntoParts(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
-		text     string
-		terminal bool
-		most     int // the maximum number of pieces in one part
-		halts    bool
+		text      string
+		terminal  bool
+		maxPieces int // the maximum number of pieces in one part
+		halts     bool
 	}{
-		"many lines":    {text: strings.Repeat("a\n", 1000), most: 5},
-		"much text":     {text: strings.Repeat("a", 8191) + "\n", most: 65},
-		"one huge line": {text: strings.Repeat("a", 8192), most: 67},
+		"many lines":    {text: strings.Repeat("a\n", 1000), maxPieces: 5},
+		"much text":     {text: strings.Repeat("a", 8191) + "\n", maxPieces: 65},
+		"one huge line": {text: strings.Repeat("a", 8192), maxPieces: 67},
 		// Each correction repeats its whole line.
-		"erased lines": {text: strings.Repeat("a", 1599) + strings.Repeat("x\by\b", 1500), terminal: true, most: 1,
+		"erased lines": {text: strings.Repeat("a", 1599) + strings.Repeat("x\by\b", 1500), terminal: true, maxPieces: 1,
 			halts: true},
 	} {
-		pieces := make([]*transcript.Piece, c.most+2)
+		pieces := make([]*transcript.Piece, c.maxPieces+2)
 		for i := range pieces {
 			pieces[i] = &transcript.Piece{Record: audit.Record{Time: time.Now(), Detail: map[string]string{
 				"event": "output", "piece": fmt.Sprint(i + 1), "terminal": fmt.Sprint(c.terminal)}}}
@@ -177,9 +177,9 @@ func TestALongRecordingHasParts(t *testing.T) {
 		}
 
 		rendered, next, halted := renderPart(pieces, 0)
-		if rendered > c.most || next != rendered+1 || halted != c.halts {
+		if rendered > c.maxPieces || next != rendered+1 || halted != c.halts {
 			t.Errorf("%s: rendered %d pieces, next = %d, halted = %t; want at most %d, next right after them, halted = %v",
-				name, rendered, next, halted, c.most, c.halts)
+				name, rendered, next, halted, c.maxPieces, c.halts)
 		}
 		if last, next, _ := renderPart(pieces, len(pieces)); last != 1 || next != 0 {
 			t.Errorf("%s: the last part has %d pieces and next = %d, want 1 and 0", name, last, next)

@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestChangeRowIsASentenceWithALinkToItsFields(t *testing.T) {
+func TestChangeRowIsSentenceWithLinkToRecord(t *testing.T) {
 	t.Parallel()
 	record := &access.Record{ID: "n/1/2", Record: audit.Record{Kind: audit.KindRevocation, Time: time.Unix(0, 5),
 		Detail: map[string]string{"action": "revoke.user", "value": "sso/dave", "email": "dave@example.com",
@@ -68,7 +68,7 @@ func connection(schemeName, account, decision string, end audit.Record, nodes ..
 	return all
 }
 
-func TestAConnectionIsOneRowInTheWordsOfItsProtocol(t *testing.T) {
+func TestConnectionIsOneRowWithProtocolTerms(t *testing.T) {
 	t.Parallel()
 	closed := audit.Record{Status: 101, DurationMS: 49_300}
 	commands, cut := closed.With("commands", "3"), closed
@@ -118,7 +118,7 @@ func TestAConnectionIsOneRowInTheWordsOfItsProtocol(t *testing.T) {
 	}
 }
 
-func TestARowDoesNotListARegionWithANode(t *testing.T) {
+func TestRelayedRowNamesNodeItWasForwardedTo(t *testing.T) {
 	t.Parallel()
 	r, rows := webtest.NewRequest("/", nil, nil), new(ui.Table)
 	AddRow(r, rows, Entries(connection("ssh", "far", audit.Allow, audit.Record{}, "a", "b"))[0])
@@ -157,7 +157,7 @@ func TestRowShowsCallerKeyAndResult(t *testing.T) {
 	}
 }
 
-func TestRowShowsTheSizeOfALongRequest(t *testing.T) {
+func TestRowShowsResponseSizeOfLongRequest(t *testing.T) {
 	t.Parallel()
 	e := &Entry{
 		Record: &access.Record{Record: audit.Record{Kind: audit.KindDecision, Decision: audit.Allow,
@@ -170,7 +170,7 @@ func TestRowShowsTheSizeOfALongRequest(t *testing.T) {
 	}
 }
 
-func TestARequestSpeaksOfItsProtocol(t *testing.T) {
+func TestRequestCellUsesProtocolTerms(t *testing.T) {
 	t.Parallel()
 	cluster := &resource.Route{Kubernetes: new(resource.Kubernetes)}
 	const exec = "/api/v1/namespaces/shop/pods/web-1/exec"

@@ -18,7 +18,7 @@ func decisionAt(second int, node, request, decision string) access.Record {
 	return r
 }
 
-func TestARefusalDoesNotHideThatAnotherNodeAllowed(t *testing.T) {
+func TestRefusalDoesNotHideAllowByAnotherNode(t *testing.T) {
 	t.Parallel()
 	allowed, refused := decisionAt(1, "a", "r", audit.Allow), decisionAt(1, "b", "r", audit.Deny)
 	if rows := Entries([]access.Record{refused, allowed}); len(rows) != 2 {
@@ -33,7 +33,7 @@ func TestARefusalDoesNotHideThatAnotherNodeAllowed(t *testing.T) {
 	}
 }
 
-func TestPagesOfTheAuditLogSkipNoRecord(t *testing.T) {
+func TestAuditLogPagingSkipsNoRecord(t *testing.T) {
 	t.Parallel()
 	relayed := []access.Record{decisionAt(1, "a", "r", audit.Allow)}
 	for i := range web.PageSize {
@@ -73,7 +73,7 @@ func TestPagesOfTheAuditLogSkipNoRecord(t *testing.T) {
 	}
 }
 
-func TestACallShowsItsTool(t *testing.T) {
+func TestMCPCallRowShowsTool(t *testing.T) {
 	t.Parallel()
 	first, second := decisionAt(1, "a", "r", audit.Allow), decisionAt(1, "b", "r", audit.Allow)
 	first.Route, first.Detail = "tickets", map[string]string{"tool": "search"}
@@ -87,7 +87,7 @@ func TestACallShowsItsTool(t *testing.T) {
 	}
 }
 
-func TestAStatementHasOneRowWithItsResult(t *testing.T) {
+func TestSQLStatementAndResultShareOneRow(t *testing.T) {
 	t.Parallel()
 	event := func(node string, detail map[string]string) access.Record {
 		r := decisionAt(1, node, "r", "")

@@ -39,7 +39,7 @@ func (twoSignIns) LastSignIns(context.Context) ([]*iapmeshv1.SignIn, error) {
 		{Identity: &iapmeshv1.UserIdentity{Subject: "okta/bob"}}}, nil
 }
 
-func TestPreviewReadsLocalUsersUnlessTheNodeIsCutOff(t *testing.T) {
+func TestPreviewReadsLocalUsersUnlessNodeIsCutOff(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("menu.yaml",
 		[]byte("{kind: Route, name: menu, hosts: [menu.example.com], answer: {status: 200}, allow: [{anyone: true}]}"))

@@ -23,7 +23,7 @@ import (
 )
 
 // Only older releases could store a private key, so this test builds its view by hand.
-func TestFormsNeverShowOrOverwriteAPrivateKey(t *testing.T) {
+func TestFormsNeverShowOrOverwritePrivateKey(t *testing.T) {
 	t.Parallel()
 	docs := must.Get(resource.Parse(fileName, []byte(`{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
 ---
@@ -83,7 +83,7 @@ func TestGroupSuggestionsAreBounded(t *testing.T) {
 	}
 }
 
-func TestEditDoesNotCiteAFile(t *testing.T) {
+func TestFormEditHasConsoleAsSource(t *testing.T) {
 	t.Parallel()
 	edit := proposal{file: []byte("{kind: Zone, name: z}"), bases: map[string][]byte{}}
 	if got := must.Get(edit.dryRun()).Resources[0].Source; got != "console:1" {

@@ -21,7 +21,7 @@ func (silentLeader) CallConn(ctx context.Context, _ rpc.Func) error {
 	return fault.Wrap(fault.Unavailable, ctx.Err())
 }
 
-func TestPreviewFailsEarlyWithoutALeader(t *testing.T) {
+func TestPreviewFailsEarlyWithoutLeader(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := webtest.NewRequest("/", nil, nil)

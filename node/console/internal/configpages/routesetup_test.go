@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestSetupShowsOnlyTheChecksOfItsRoute(t *testing.T) {
+func TestSetupShowsOnlyChecksOfItsRoute(t *testing.T) {
 	t.Parallel()
 	const passed, failed = iapmeshv1.CheckResult_CHECK_RESULT_OK, iapmeshv1.CheckResult_CHECK_RESULT_FINDING
 	const ingress = "http://ingress"

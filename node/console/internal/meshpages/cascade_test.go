@@ -29,7 +29,7 @@ func (m stalledMesh) WaitRevision(context.Context, revision.Revision) (*state.Vi
 	return m.view, nil
 }
 
-func TestTimeoutSaysWhetherCascadeHasBegun(t *testing.T) {
+func TestTimeoutReportsWhetherCascadeHasBegun(t *testing.T) {
 	t.Parallel()
 	for cascade, begun := range map[keyring.Cascade]bool{"": false, keyring.CascadeKeep: false,
 		keyring.CascadeKill: true} {

@@ -74,7 +74,7 @@ func TestKeyPageShowsRotationBeforeNewKeyTakesOver(t *testing.T) {
 	m.shows("/keys/edge", "Rotation: the new key is awaiting approval", "k-next awaiting approval")
 }
 
-func TestKeyPageShowsSpreadOfRotation(t *testing.T) {
+func TestKeyPageShowsRotationProgress(t *testing.T) {
 	t.Parallel()
 	m := newFakeMesh(t, 200)
 	next := m.rotate("k-edge", "k-next", 100)
@@ -96,7 +96,7 @@ func TestKeyPageShowsSpreadOfRotation(t *testing.T) {
 	m.omits("/keys/edge", "Rotation:")
 }
 
-func TestKeyPageShowsSpreadOfRevocation(t *testing.T) {
+func TestKeyPageShowsRevocationProgress(t *testing.T) {
 	t.Parallel()
 	revoked := func(t *testing.T) *fakeMesh {
 		m := newFakeMesh(t, 200)

@@ -31,7 +31,7 @@ func TestOverviewShowsLinksAsGrid(t *testing.T) {
 		"us-east cannot reach eu-west", "eu-west unreachable from us-east")
 }
 
-func TestOverviewListsOnlyFaultsOfManyRegions(t *testing.T) {
+func TestOverviewOfManyRegionsListsOnlyBrokenLinks(t *testing.T) {
 	t.Parallel()
 	m := newFakeMesh(t, 30)
 	for i := 4; i <= 30; i++ {

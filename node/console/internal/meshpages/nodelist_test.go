@@ -46,7 +46,7 @@ func wantPage(t *testing.T, name string, s *web.Page, want string) {
 	}
 }
 
-func TestTheOverviewOfALargeMeshBeginsWithWhatIsWrong(t *testing.T) {
+func TestLargeMeshOverviewShowsProblemsFirst(t *testing.T) {
 	t.Parallel()
 	s := overviewWith(requestWithManyNodes("/"), &refusals{})
 	wantPage(t, "overview", s, `^1 problem. 2 of 3 regions are serving users.*href="/nodes">Show all nodes.*`+
@@ -133,7 +133,7 @@ func TestAddNodePageUsesSelectedRegion(t *testing.T) {
 	m.shows("/add-node?region=nowhere", "--grant proxy --region us-east")
 }
 
-func TestAMergedWarningNamesTheRegionsThatNobodyServes(t *testing.T) {
+func TestMergedWarningNamesRegionsWithoutProxy(t *testing.T) {
 	t.Parallel()
 	r := requestWithManyNodes("/")
 	wantPage(t, "overview", overviewWith(r, &refusals{}), `No proxy serves us\. Users there may be unable to connect`)
@@ -144,7 +144,7 @@ func TestAMergedWarningNamesTheRegionsThatNobodyServes(t *testing.T) {
 	wantPage(t, "overview", overviewWith(r, &refusals{}), `Other proxies still serve their regions`)
 }
 
-func TestTheConsoleSaysWhoseSignInsEndAndWhenAProxyLeaves(t *testing.T) {
+func TestConsoleShowsPendingDepartureAndEndedSignIns(t *testing.T) {
 	t.Parallel()
 	r := requestWithManyNodes("/")
 	s := r.Status().Nodes[0]

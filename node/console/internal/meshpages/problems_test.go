@@ -20,7 +20,7 @@ func requestWithOneNode() *web.Request {
 	return webtest.NewRequest("/", nodes, nil)
 }
 
-func TestAPathKeepsTheIDOfItsNode(t *testing.T) {
+func TestHumanizeKeepsNodeIDsInFilePaths(t *testing.T) {
 	t.Parallel()
 	got := requestWithOneNode().Humanize(someNode + " has lost audit/" + someNode + "/1.pack")
 	if want := "px-1 has lost audit/" + someNode + "/1.pack"; got != want {
@@ -28,7 +28,7 @@ func TestAPathKeepsTheIDOfItsNode(t *testing.T) {
 	}
 }
 
-func TestATitleDoesNotHideRoutesBehindTheFirst(t *testing.T) {
+func TestProblemTitleReflectsAllAffectedRoutes(t *testing.T) {
 	t.Parallel()
 	for routes, want := range map[string]string{"a": "The route a cannot", "a b": "Several routes cannot"} {
 		got := overviewProblem(requestWithOneNode(), health.RouteWarning(strings.Fields(routes), "no proxy")).Title

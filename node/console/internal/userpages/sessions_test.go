@@ -7,7 +7,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestASessionShowsItsClassAndDevice(t *testing.T) {
+func TestSessionShowsACRAndDevice(t *testing.T) {
 	t.Parallel()
 	s := &iapmeshv1.SessionStatus{Subject: "okta/ana"}
 	if got := howSignedIn(s); got != "with okta" {
@@ -25,7 +25,7 @@ func TestASessionShowsItsClassAndDevice(t *testing.T) {
 	}
 }
 
-func TestBlockExemptsOtherAccountsWithTheAddress(t *testing.T) {
+func TestBlockExemptsOtherAccountsWithSameEmail(t *testing.T) {
 	t.Parallel()
 	all := []candidate{{subject: "okta/1", email: "Ana@example.com"}, {subject: "okta/2", email: "ana@example.com"},
 		{subject: "okta/3", email: "okta/1"}, {subject: "okta/4"}}

@@ -39,19 +39,19 @@ func masked(first byte, payload []byte) []byte {
 // recorder is a fake session recorder that also acts as the cluster's end of the connection.
 type recorder struct {
 	io.ReadWriteCloser
-	next []byte // the bytes that the cluster sends next
-	got  bytes.Buffer
-	kept bytes.Buffer
+	next      []byte // the bytes that the cluster sends next
+	forwarded bytes.Buffer
+	recorded  bytes.Buffer
 }
 
 func (r *recorder) Read(b []byte) (int, error)  { return copy(b, r.next), nil }
-func (r *recorder) Write(b []byte) (int, error) { return r.got.Write(b) }
-func (r *recorder) Output(bool) io.Writer       { return &r.kept }
+func (r *recorder) Write(b []byte) (int, error) { return r.forwarded.Write(b) }
+func (r *recorder) Output(bool) io.Writer       { return &r.recorded }
 
-func (r *recorder) Input(map[string]string) io.Writer { return &r.kept }
+func (r *recorder) Input(map[string]string) io.Writer { return &r.recorded }
 
 func (r *recorder) Resize(columns, rows int) error {
-	_, err := fmt.Fprintf(&r.kept, "%dx%d", columns, rows)
+	_, err := fmt.Fprintf(&r.recorded, "%dx%d", columns, rows)
 	return err
 }
 
@@ -64,7 +64,7 @@ func (r *recorder) process() *kubernetes.Process {
 
 // recordedOutput returns what is recorded when the cluster sends the given bytes in chunks of the given
 // size.
-func read(connection []byte, size int) (_ []byte, err error) {
+func recordedOutput(connection []byte, size int) (_ []byte, err error) {
 	var r recorder
 	p := r.process()
 	for r.next = range slices.Chunk(connection, size) {
@@ -72,7 +72,7 @@ func read(connection []byte, size int) (_ []byte, err error) {
 			return nil, err
 		}
 	}
-	return r.kept.Bytes(), nil
+	return r.recorded.Bytes(), nil
 }
 
 type fullDisk struct{ recorder }
@@ -85,17 +85,17 @@ func (*fullDisk) Output(bool) io.Writer {
 
 func (d *fullDisk) Input(map[string]string) io.Writer { return d.Output(false) }
 
-func TestInputWithoutARecordIsNotPassedOn(t *testing.T) {
+func TestInputIsNotForwardedIfRecordingFails(t *testing.T) {
 	t.Parallel()
 	var disk fullDisk
 	p, _ := kubernetes.Record(&disk, http.Header{protocolHeader: {"v5.channel.k8s.io"}},
 		kubernetes.Call{RecordInput: true}, &disk)
-	if _, err := p.Write(masked(0x82, []byte("\x00rm file"))); err == nil || disk.got.Len() > 0 {
-		t.Errorf("Write forwarded %d bytes and returned %v, want no bytes and an error", disk.got.Len(), err)
+	if _, err := p.Write(masked(0x82, []byte("\x00rm file"))); err == nil || disk.forwarded.Len() > 0 {
+		t.Errorf("Write forwarded %d bytes and returned %v, want no bytes and an error", disk.forwarded.Len(), err)
 	}
 }
 
-func TestInputIsRecordedInAnyPieces(t *testing.T) {
+func TestInputIsRecordedRegardlessOfChunkSize(t *testing.T) {
 	t.Parallel()
 	connection := slices.Concat(masked(0x02, []byte("\x00rm ")), masked(0x89, []byte("\x00ping")),
 		masked(0x80, []byte("file\n")), masked(0x82, []byte("\x00id")), masked(0x82, []byte("\xff\x00")))
@@ -110,14 +110,14 @@ func TestInputIsRecordedInAnyPieces(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if r.kept.String() != "rm file\nid" || !bytes.Equal(r.got.Bytes(), connection) {
+		if r.recorded.String() != "rm file\nid" || !bytes.Equal(r.forwarded.Bytes(), connection) {
 			t.Errorf("chunks of %d bytes: recorded %q and forwarded %q, want \"rm file\\nid\" recorded and all bytes forwarded",
-				size+1, &r.kept, &r.got)
+				size+1, &r.recorded, &r.forwarded)
 		}
 	}
 }
 
-func TestOutputWithoutARecordIsNotPassedOn(t *testing.T) {
+func TestOutputIsNotForwardedIfRecordingFails(t *testing.T) {
 	t.Parallel()
 	disk := &fullDisk{recorder{next: frame(0x82, []byte("\x01secret"))}}
 	p, _ := kubernetes.Record(disk, http.Header{protocolHeader: {"v4.channel.k8s.io"}}, kubernetes.Call{}, disk)
@@ -145,15 +145,15 @@ func FuzzInput(f *testing.F) {
 			}
 		}
 
-		if r.kept.String() != "132x43" || !bytes.Equal(r.got.Bytes(), connection) {
+		if r.recorded.String() != "132x43" || !bytes.Equal(r.forwarded.Bytes(), connection) {
 			t.Errorf("recorded %.100q and forwarded %d of %d bytes, want \"132x43\" recorded and all bytes forwarded",
-				&r.kept, r.got.Len(), len(connection))
+				&r.recorded, r.forwarded.Len(), len(connection))
 		}
 		_, _ = p.Write(text) // arbitrary bytes must not cause a panic
 	})
 }
 
-func TestOutputRefusesWhatItCannotRead(t *testing.T) {
+func TestOutputRejectsUnsupportedFrames(t *testing.T) {
 	t.Parallel()
 	for name, connection := range map[string][]byte{
 		"compressed":                 frame(0xc2, []byte("\x01a")),
@@ -162,7 +162,7 @@ func TestOutputRefusesWhatItCannotRead(t *testing.T) {
 		"a continuation of nothing":  frame(0x80, []byte("\x01a")),
 		"a message within the other": slices.Concat(frame(0x02, []byte("\x03")), frame(0x82, []byte("\x01a"))),
 	} {
-		if _, err := read(connection, 1); err == nil {
+		if _, err := recordedOutput(connection, 1); err == nil {
 			t.Errorf("%s: Read succeeded, want an error", name)
 		}
 	}
@@ -185,13 +185,13 @@ func FuzzOutput(f *testing.F) {
 		}
 
 		want := slices.Concat(text, []byte("."), text, []byte("."))
-		if got, err := read(connection, int(piece)+1); err != nil || !bytes.Equal(got, want) {
+		if got, err := recordedOutput(connection, int(piece)+1); err != nil || !bytes.Equal(got, want) {
 			t.Errorf("recorded output = %.100q, %v; want %.100q", got, err, want)
 		}
 
 		// The result for arbitrary bytes must not depend on how they are split into chunks.
-		whole, wholeErr := read(text, len(text)+1)
-		if got, err := read(text, int(piece)+1); !bytes.Equal(got, whole) || (err == nil) != (wholeErr == nil) {
+		whole, wholeErr := recordedOutput(text, len(text)+1)
+		if got, err := recordedOutput(text, int(piece)+1); !bytes.Equal(got, whole) || (err == nil) != (wholeErr == nil) {
 			t.Errorf("read in chunks = %q, %v; want the same as read at once: %q, %v", got, err, whole, wholeErr)
 		}
 	})

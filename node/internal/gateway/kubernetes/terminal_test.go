@@ -20,9 +20,9 @@ type kubectl struct {
 func (k *kubectl) Read(b []byte) (int, error)  { return copy(b, k.sends), nil }
 func (k *kubectl) Write(b []byte) (int, error) { return k.got.Write(b) }
 
-func sizeOfTerminal() []byte { return masked(0x82, []byte("\x04"+`{"Width":80,"Height":24}`)) }
+func resizeFrame() []byte { return masked(0x82, []byte("\x04"+`{"Width":80,"Height":24}`)) }
 
-func TestALineGoesBetweenMessages(t *testing.T) {
+func TestSayInsertsLineBetweenMessages(t *testing.T) {
 	t.Parallel()
 	first := slices.Concat(frame(0x02, []byte("\x01one ")), frame(0x89, nil), frame(0x80, bytes.Repeat([]byte("x"), 200)))
 	second := frame(0x82, []byte("\x01two"))
@@ -32,7 +32,7 @@ func TestALineGoesBetweenMessages(t *testing.T) {
 		line := frame(0x82, []byte("\x01\r\n"+text+"\r\n"))
 		for cut := range len(both) + 1 {
 			user := &kubectl{}
-			terminal := kubernetes.NewTerminal(user, sizeOfTerminal())
+			terminal := kubernetes.NewTerminal(user, resizeFrame())
 			_, _ = terminal.Write(both[:cut])
 			terminal.Say(text)
 			n, err := terminal.Write(both[cut:])
@@ -51,7 +51,7 @@ func TestALineGoesBetweenMessages(t *testing.T) {
 	}
 }
 
-func TestALineWaitsUntilTheOutputIsKnownToBeATerminal(t *testing.T) {
+func TestSayWaitsUntilOutputIsKnownToBeTerminal(t *testing.T) {
 	t.Parallel()
 	user, output := &kubectl{sends: masked(0x82, []byte("\x00keys"))}, frame(0x82, []byte("\x01data"))
 	terminal := kubernetes.NewTerminal(user, nil)
@@ -63,7 +63,7 @@ func TestALineWaitsUntilTheOutputIsKnownToBeATerminal(t *testing.T) {
 		t.Fatalf("before a terminal size is known, the user got %q, want only the cluster's output", user.got.Bytes())
 	}
 
-	user.sends = sizeOfTerminal()
+	user.sends = resizeFrame()
 	_, _ = terminal.Read(make([]byte, 100))
 	if want := slices.Concat(output, frame(0x82, []byte("\x01\r\nsoon\r\n"))); !bytes.Equal(user.got.Bytes(), want) {
 		t.Errorf("after the resize message, the user got %q, want %q", user.got.Bytes(), want)
@@ -73,7 +73,7 @@ func TestALineWaitsUntilTheOutputIsKnownToBeATerminal(t *testing.T) {
 // FuzzTerminal checks that, for any input from either side, the user gets all of the cluster's output and
 // the inserted line at most once.
 func FuzzTerminal(f *testing.F) {
-	f.Add(sizeOfTerminal(), frame(0x02, []byte("\x01a")), frame(0x80, []byte("b")))
+	f.Add(resizeFrame(), frame(0x02, []byte("\x01a")), frame(0x80, []byte("b")))
 	f.Fuzz(func(t *testing.T, sent, before, after []byte) {
 		user := &kubectl{}
 		terminal := kubernetes.NewTerminal(user, sent)

@@ -30,7 +30,7 @@ func beginLookup(t *testing.T) (*mcp.ToolLookup, *http.Request) {
 	return lookup, read
 }
 
-func TestToolLookup(t *testing.T) {
+func TestToolLookupFindsToolsOfPageAndPaginates(t *testing.T) {
 	t.Parallel()
 	other := strings.NewReplacer(`"q"`, `"other"`, "nested", "wrong").Replace(appTools)
 	for contentType, body := range map[string]string{

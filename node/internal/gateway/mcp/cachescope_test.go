@@ -35,7 +35,7 @@ func TestCacheScopeBecomesPrivate(t *testing.T) {
 	}
 }
 
-func TestCacheScopeInOtherLayouts(t *testing.T) {
+func TestCacheScopeIsRewrittenInUnusualLayouts(t *testing.T) {
 	t.Parallel()
 	for _, in := range []string{
 		"data: {\"result\":\r\ndata: {\"cacheScope\" :\r\ndata: \"public\"}}\r\n\r\n",
@@ -48,7 +48,7 @@ func TestCacheScopeInOtherLayouts(t *testing.T) {
 	}
 }
 
-func TestLargeResourceBecomesPrivate(t *testing.T) {
+func TestCacheScopeAfterLargeResourceBecomesPrivate(t *testing.T) {
 	t.Parallel()
 	in := `{"result":{"contents":[{"blob":"` + strings.Repeat("A", 17<<20) + `"}],"cacheScope":"public"}}`
 	got, err := filtered(readRequest(), "application/json", strings.NewReader(in))

@@ -92,7 +92,7 @@ func TestParse(t *testing.T) {
 }
 
 // decodedCall is the method and parameters that an MCP server would extract from a message.
-type reading struct {
+type decodedCall struct {
 	Method string
 	Params struct {
 		Name      any
@@ -101,12 +101,12 @@ type reading struct {
 }
 
 // A decoder simulates how one kind of MCP server decodes a message.
-type decoder func(body []byte) (reading, error)
+type decoder func(body []byte) (decodedCall, error)
 
 // byStruct decodes into a Go struct, which ignores the case of keys and uses the last of repeated keys.
-func byStruct(body []byte) (r reading, _ error) { return r, decode(body, &r) }
+func byStruct(body []byte) (r decodedCall, _ error) { return r, decode(body, &r) }
 
-func byMap(body []byte) (r reading, _ error) {
+func byMap(body []byte) (r decodedCall, _ error) {
 	var m map[string]any
 	err := decode(body, &m)
 	params, _ := m["params"].(map[string]any)
@@ -137,7 +137,7 @@ require("readline").createInterface({input: process.stdin}).on("line", line => {
 
 // startNode starts Node.js, and returns a function that decodes a message with JSON.parse and compares its
 // arguments. It returns nil if Node.js is not installed.
-func startNode(t testing.TB) func(body, arguments []byte) (reading, error) {
+func startNode(t testing.TB) func(body, arguments []byte) (decodedCall, error) {
 	if _, err := exec.LookPath("node"); err != nil {
 		return nil
 	}
@@ -154,7 +154,7 @@ func startNode(t testing.TB) func(body, arguments []byte) (reading, error) {
 	})
 
 	lines := bufio.NewReader(out)
-	return func(body, arguments []byte) (r reading, _ error) {
+	return func(body, arguments []byte) (r decodedCall, _ error) {
 		fmt.Fprintln(in, base64.StdEncoding.EncodeToString(body), base64.StdEncoding.EncodeToString(arguments))
 		line, _ := lines.ReadBytes('\n')
 		if err := json.Unmarshal(line, &r); err != nil {
@@ -166,7 +166,7 @@ func startNode(t testing.TB) func(body, arguments []byte) (reading, error) {
 
 // checkDecodersAgree fails the test if any decoder reads an accepted message differently from Parse. It
 // reports whether Parse accepted the message.
-func agree(t *testing.T, body []byte, node func(body, arguments []byte) (reading, error)) bool {
+func checkDecodersAgree(t *testing.T, body []byte, node func(body, arguments []byte) (decodedCall, error)) bool {
 	c, refusal := mcp.Parse(body)
 	if refusal != nil {
 		if answer := c.Answer(refusal.Code, "bad_call", refusal.Text, "id"); !json.Valid(answer) {
@@ -182,7 +182,7 @@ func agree(t *testing.T, body []byte, node func(body, arguments []byte) (reading
 
 	decoders := map[string]decoder{"a struct": byStruct, "a map": byMap}
 	if node != nil {
-		decoders["Node.js"] = func(body []byte) (reading, error) {
+		decoders["Node.js"] = func(body []byte) (decodedCall, error) {
 			r, err := node(body, c.Arguments)
 			r.Params.Arguments = arguments // the script has already compared the arguments
 			return r, err
@@ -208,11 +208,11 @@ func FuzzParse(f *testing.F) {
 		f.Add([]byte(body))
 	}
 	node := startNode(f)
-	f.Fuzz(func(t *testing.T, body []byte) { agree(t, body, node) })
+	f.Fuzz(func(t *testing.T, body []byte) { checkDecodersAgree(t, body, node) })
 }
 
 // A fuzzer that mutates bytes rarely produces a duplicate key, so this test inserts whole JSON fragments.
-func TestServersReadChangedCallsAlike(t *testing.T) {
+func TestDecodersAgreeWithParseOnMutatedCalls(t *testing.T) {
 	t.Parallel()
 	node, r := startNode(t), rand.New(rand.NewPCG(1, 2))
 	pieces := []string{`"name":"drop",`, `"Name":"drop",`, `"n\u0061me":"drop",`, `,"name":"drop"`, `,"NAME":"drop"`,
@@ -226,7 +226,7 @@ func TestServersReadChangedCallsAlike(t *testing.T) {
 		for range 1 + r.IntN(2) {
 			body = slices.Insert(body, r.IntN(len(body)+1), []byte(pieces[r.IntN(len(pieces))])...)
 		}
-		if agree(t, body, node) {
+		if checkDecodersAgree(t, body, node) {
 			passed++
 		}
 	}

@@ -37,7 +37,7 @@ func filtered(r *http.Request, contentType string, body io.Reader, headers ...st
 
 func list() *http.Request { return request("POST", message("tools/list", "{}")) }
 
-func TestWhichAnswersAreFiltered(t *testing.T) {
+func TestFilterAppliesToListsResumptionsAndSessions(t *testing.T) {
 	t.Parallel()
 	ping := message("ping", "{}")
 	for r, want := range map[*http.Request]string{
@@ -73,7 +73,7 @@ func TestFilterEvents(t *testing.T) {
 	}
 }
 
-func TestAnEventDoesNotWaitForTheNext(t *testing.T) {
+func TestFilterForwardsEventWithoutWaitingForNext(t *testing.T) {
 	t.Parallel()
 	for _, sent := range []string{": a\n", "data: a\r\r", "data: a\r\n\r\n"} {
 		c, _ := mcp.Read(list(), mcp.MaxBody, unlimited)
@@ -90,23 +90,23 @@ func TestAnEventDoesNotWaitForTheNext(t *testing.T) {
 
 func TestFilterFailsClosed(t *testing.T) {
 	t.Parallel()
-	passes := func(what, contentType string, body io.Reader, headers ...string) {
+	wantRejected := func(what, contentType string, body io.Reader, headers ...string) {
 		if got, err := filtered(list(), contentType, body, headers...); err == nil || got != "" {
 			t.Errorf("filtering %.60s as %s = %.60q, %v; want an error and no output", what, contentType, got, err)
 		}
 	}
 
 	for _, body := range []string{"[" + fullList + "]", fullList + fullList, fullList[:len(fullList)-1]} {
-		passes(body, "application/json", strings.NewReader(body))
-		passes(body, "text/plain", strings.NewReader("data: "+body+"\n\n"))
-		passes(body, stream, strings.NewReader("data: "+body+"\n\n"))
+		wantRejected(body, "application/json", strings.NewReader(body))
+		wantRejected(body, "text/plain", strings.NewReader("data: "+body+"\n\n"))
+		wantRejected(body, stream, strings.NewReader("data: "+body+"\n\n"))
 	}
 
-	passes("compressed", "application/json", strings.NewReader("\x1f\x8b"), "Content-Encoding: gzip")
-	passes("endless", "application/json", &endless{})
-	passes("endless", stream, &endless{})
-	passes("many lines", stream, strings.NewReader(strings.Repeat("data:"+strings.Repeat(" ", 1<<16)+"\n", 257)))
-	passes("cut", stream, io.MultiReader(strings.NewReader("data: "+fullList), iotest.ErrReader(io.ErrClosedPipe)))
+	wantRejected("compressed", "application/json", strings.NewReader("\x1f\x8b"), "Content-Encoding: gzip")
+	wantRejected("endless", "application/json", &endless{})
+	wantRejected("endless", stream, &endless{})
+	wantRejected("many lines", stream, strings.NewReader(strings.Repeat("data:"+strings.Repeat(" ", 1<<16)+"\n", 257)))
+	wantRejected("cut", stream, io.MultiReader(strings.NewReader("data: "+fullList), iotest.ErrReader(io.ErrClosedPipe)))
 }
 
 func FuzzFilter(f *testing.F) {

@@ -12,7 +12,7 @@ import (
 
 // watchedFailure returns the failure that Watch finds in the response to a call. It also checks that the
 // response passes through unchanged.
-func watched(t *testing.T, contentType, body string) string {
+func watchedFailure(t *testing.T, contentType, body string) string {
 	c, _ := mcp.Parse([]byte(message("tools/call", `{"name":"search"}`)))
 	res := &http.Response{StatusCode: http.StatusOK, Header: http.Header{"Content-Type": {contentType}},
 		Body: io.NopCloser(iotest.OneByteReader(strings.NewReader(body)))}
@@ -23,7 +23,7 @@ func watched(t *testing.T, contentType, body string) string {
 	return o.Failure()
 }
 
-func TestOutcome(t *testing.T) {
+func TestWatchDetectsToolAndJSONRPCErrors(t *testing.T) {
 	t.Parallel()
 	const tool, rpc = "the tool has reported an error", "the MCP server has answered with a JSON-RPC error"
 	for body, want := range map[string]string{
@@ -35,7 +35,7 @@ func TestOutcome(t *testing.T) {
 		`{"method":"notifications/x","params":{"isError":true}}`:             "",
 	} {
 		events := ": {\"\r\nid: [\ndata: {\"method\":\"x\"}\n\ndata:" + strings.Replace(body, "{", "{\ndata: ", 1) + "\n\n"
-		if a, b := watched(t, "application/json", body), watched(t, stream, events); a != want || b != want {
+		if a, b := watchedFailure(t, "application/json", body), watchedFailure(t, stream, events); a != want || b != want {
 			t.Errorf("failure for %s = %q as JSON and %q as an event stream, want %q", body, a, b, want)
 		}
 	}
@@ -44,14 +44,14 @@ func TestOutcome(t *testing.T) {
 func FuzzOutcome(f *testing.F) {
 	f.Add(`data: {"result":{"isError":true}}`)
 	f.Fuzz(func(t *testing.T, body string) {
-		if watched(t, stream, body)+watched(t, "application/json", body) != "" && !strings.Contains(body, "{") &&
+		if watchedFailure(t, stream, body)+watchedFailure(t, "application/json", body) != "" && !strings.Contains(body, "{") &&
 			!strings.Contains(body, "[") {
 			t.Errorf("Watch reports a failure for %q, which contains no JSON object or array", body)
 		}
 	})
 }
 
-func TestObject(t *testing.T) {
+func TestObjectNamesPromptOrResourceWithoutSecrets(t *testing.T) {
 	t.Parallel()
 	for body, want := range map[string]string{
 		message("prompts/get", `{"name":"review"}`):                            "prompt review",

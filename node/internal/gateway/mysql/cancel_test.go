@@ -25,16 +25,16 @@ func twoServers() (a, b *fakeServer) {
 
 // withRunningQuery returns a connection to server a with a statement in progress. Further logins by the
 // gateway reach the given servers in turn.
-func running(t *testing.T, servers ...*fakeServer) *link {
-	l := loggedIn(t, classic, func(l *link) { l.stream.Dial = balancer(servers...) })
+func withRunningQuery(t *testing.T, servers ...*fakeServer) *proxiedConn {
+	l := loggedIn(t, classic, func(l *proxiedConn) { l.stream.Dial = balancer(servers...) })
 	l.user.sends(query("SELECT SLEEP(100)"))
-	l.server.takes()
+	l.server.received()
 	return l
 }
 
 // anotherConn opens another connection of the same user, through the same proxy, to the named server.
-func (l *link) another(server string, options ...func(*link)) *link {
-	return loggedIn(l.t, classic, append([]func(*link){func(other *link) {
+func (l *proxiedConn) anotherConn(server string, options ...func(*proxiedConn)) *proxiedConn {
+	return loggedIn(l.t, classic, append([]func(*proxiedConn){func(other *proxiedConn) {
 		other.gateway, other.serverName, other.id = l.gateway, server, 5000
 		other.stream.RequestID = l.stream.RequestID + "-" + server
 	}}, options...)...)
@@ -42,11 +42,11 @@ func (l *link) another(server string, options ...func(*link)) *link {
 
 // sendKill sends a KILL that the gateway must deliver itself. It returns the MySQL error number, or 0 for
 // success.
-func (l *link) kills(command string) uint16 {
+func (l *proxiedConn) sendKill(command string) uint16 {
 	l.t.Helper()
 	l.user.sends(command)
 	elapse(10 * time.Second)
-	switch got := l.server.takes(); got {
+	switch got := l.server.received(); got {
 	case ping:
 		l.server.sends(packets(1, ok))
 	case "":
@@ -54,21 +54,21 @@ func (l *link) kills(command string) uint16 {
 		l.t.Fatalf("the sender's own server received %q, want at most a ping", got)
 	}
 
-	answer := l.user.takes()
+	answer := l.user.received()
 	if answer == packets(1, ok) {
 		return 0
 	}
 	return mysqlwire.ParseError([]byte(answer[mysqlwire.HeaderSize:])).Number
 }
 
-func (l *link) hasOutcome(want ...string) {
+func (l *proxiedConn) wantKillOutcome(want ...string) {
 	l.t.Helper()
 	if got := l.recorded("cancel not_cancelled", "event", "process"); !slices.Equal(got, want) {
 		l.t.Errorf("recorded KILL outcome = %q, want %q", got, want)
 	}
 }
 
-func hasKills(t *testing.T, f *fakeServer, want ...string) {
+func wantKills(t *testing.T, f *fakeServer, want ...string) {
 	t.Helper()
 	if got := f.seen("KILL"); !slices.Equal(got, want) {
 		t.Errorf("server %s received the KILL statements %q, want %q", f.name, got, want)
@@ -87,13 +87,13 @@ func TestKillReachesTheRightServer(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			a, b := twoServers()
-			sender := running(t, b, b, a).another("b")
-			if number := sender.kills(command); number != 0 {
+			sender := withRunningQuery(t, b, b, a).anotherConn("b")
+			if number := sender.sendKill(command); number != 0 {
 				t.Errorf("%q failed with MySQL error %d, want success", command, number)
 			}
-			hasKills(t, a, want)
-			hasKills(t, b)
-			sender.hasOutcome("cancel|4711")
+			wantKills(t, a, want)
+			wantKills(t, b)
+			sender.wantKillOutcome("cancel|4711")
 		})
 	}
 }
@@ -101,21 +101,21 @@ func TestKillReachesTheRightServer(t *testing.T) {
 func TestKillUsesTheSendersConnectionToTheSameServer(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		a, _ := twoServers()
-		sender := running(t, a).another("a")
+		sender := withRunningQuery(t, a).anotherConn("a")
 		sender.user.sends(query("KILL QUERY 4711"))
-		if got := sender.server.takes(); !strings.Contains(got, "WHERE id = 4711") || strings.Contains(got, "KILL") {
+		if got := sender.server.received(); !strings.Contains(got, "WHERE id = 4711") || strings.Contains(got, "KILL") {
 			t.Fatalf("the server first received %q, want the identity query for connection 4711", got)
 		}
 
 		sender.server.sends(identityRow(true, "5000", "a", clientPort))
-		if got := sender.server.takes(); got != query("KILL QUERY 4711") {
+		if got := sender.server.received(); got != query("KILL QUERY 4711") {
 			t.Fatalf("after the identity query, the server received %q, want KILL QUERY 4711", got)
 		}
 		sender.server.sends(packets(1, ok))
-		if got := sender.user.takes(); got != packets(1, ok) || len(a.seen("")) > 0 {
+		if got := sender.user.received(); got != packets(1, ok) || len(a.seen("")) > 0 {
 			t.Errorf("the user received %q and the gateway made the logins %q, want OK and no extra login", got, a.seen(""))
 		}
-		sender.hasOutcome("cancel|4711")
+		sender.wantKillOutcome("cancel|4711")
 	})
 }
 
@@ -132,14 +132,14 @@ func TestUndeliveredKillIsAnError(t *testing.T) {
 		"the server has no room for more": {&fakeServer{refusal: failure(1040, "Too many")}, 1105, 0},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			sender := running(t, tc.reached).another("b")
-			number, logins := sender.kills(query("KILL QUERY 4711")), len(tc.reached.seen("login"))
+			sender := withRunningQuery(t, tc.reached).anotherConn("b")
+			number, logins := sender.sendKill(query("KILL QUERY 4711")), len(tc.reached.seen("login"))
 			if number != tc.number || logins != tc.logins {
 				t.Errorf("%s: got MySQL error %d after %d logins, want error %d after %d logins",
 					name, number, logins, tc.number, tc.logins)
 			}
-			hasKills(t, tc.reached)
-			sender.hasOutcome("not_cancelled|4711")
+			wantKills(t, tc.reached)
+			sender.wantKillOutcome("not_cancelled|4711")
 		})
 	}
 }
@@ -147,39 +147,39 @@ func TestUndeliveredKillIsAnError(t *testing.T) {
 func TestKillChoosesAmongEqualIDs(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		twin   func(*link)
+		twin   func(*proxiedConn)
 		idle   bool
 		number uint16
 	}{
-		"of a colleague":      {twin: func(l *link) { l.stream.Subject = "dev/bob" }},
-		"of another program":  {twin: func(l *link) { l.pid = "2" }},
-		"idle":                {twin: func(*link) {}, idle: true},
-		"no way to tell them": {twin: func(*link) {}, number: 1105},
+		"of a colleague":      {twin: func(l *proxiedConn) { l.stream.Subject = "dev/bob" }},
+		"of another program":  {twin: func(l *proxiedConn) { l.pid = "2" }},
+		"idle":                {twin: func(*proxiedConn) {}, idle: true},
+		"no way to tell them": {twin: func(*proxiedConn) {}, number: 1105},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			a, b := twoServers()
-			target := running(t, a)
-			twin := target.another("b", tc.twin, func(l *link) { l.id, l.stream.Dial = 4711, b.dial })
+			target := withRunningQuery(t, a)
+			twin := target.anotherConn("b", tc.twin, func(l *proxiedConn) { l.id, l.stream.Dial = 4711, b.dial })
 			if !tc.idle {
 				twin.user.sends(query("UPDATE"))
 			}
 
-			number := target.another("c").kills(query("KILL QUERY 4711"))
+			number := target.anotherConn("c").sendKill(query("KILL QUERY 4711"))
 			if number != tc.number || (len(a.seen("KILL")) == 1) != (number == 0) {
 				t.Errorf("%s: got MySQL error %d, want %d; server a received %q, want one KILL only on success",
 					name, number, tc.number, a.seen("KILL"))
 			}
-			hasKills(t, b)
+			wantKills(t, b)
 		})
 	}
 }
 
 func TestKillOfAClosedConnectionSparesOtherServers(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		target := running(t, &fakeServer{name: "a"})
+		target := withRunningQuery(t, &fakeServer{name: "a"})
 		target.user.conn.Close()
 		<-target.served
-		if number := target.another("b").kills(query("KILL 4711")); number != 1094 {
+		if number := target.anotherConn("b").sendKill(query("KILL 4711")); number != 1094 {
 			t.Errorf("KILL of a closed connection: got MySQL error %d, want 1094", number)
 		}
 	})
@@ -188,9 +188,9 @@ func TestKillOfAClosedConnectionSparesOtherServers(t *testing.T) {
 func TestKillOfAnUnknownIDGoesToTheSendersServer(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l := loggedIn(t, classic)
-		l.passes(query("KILL 12"), ok)
-		l.passes(packets(0, "\x0c\x0d\x00\x00\x00"), failure(1094, "Unknown thread id"))
-		l.hasOutcome("cancel|12", "not_cancelled|13")
+		l.wantForwarded(query("KILL 12"), ok)
+		l.wantForwarded(packets(0, "\x0c\x0d\x00\x00\x00"), failure(1094, "Unknown thread id"))
+		l.wantKillOutcome("cancel|12", "not_cancelled|13")
 	})
 }
 
@@ -198,39 +198,39 @@ func TestKillAtAnotherProxy(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		a, b := twoServers()
-		target := running(t, b, a)
+		target := withRunningQuery(t, b, a)
 		second := &mysql.Gateway{
 			AskOthers: func(ctx context.Context, route, _ string, request []byte) (map[string][]byte, bool) {
 				reply, err := target.gateway.ServePeer(ctx, route, request)
 				return map[string][]byte{"first": reply}, err == nil
 			}}
 
-		sender := target.another("b", func(l *link) { l.gateway = second })
-		if number := sender.kills(query("KILL QUERY 4711")); number != 0 {
+		sender := target.anotherConn("b", func(l *proxiedConn) { l.gateway = second })
+		if number := sender.sendKill(query("KILL QUERY 4711")); number != 0 {
 			t.Errorf("KILL through another proxy failed with MySQL error %d, want success", number)
 		}
-		hasKills(t, a, "KILL QUERY 4711")
-		hasKills(t, b)
+		wantKills(t, a, "KILL QUERY 4711")
+		wantKills(t, b)
 	})
 }
 
-func TestKillWhileAProxyIsSilent(t *testing.T) {
+func TestKillOfUnknownIDWhileAnotherProxyIsUnreachable(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		l := loggedIn(t, classic, func(l *link) {
+		l := loggedIn(t, classic, func(l *proxiedConn) {
 			l.gateway.AskOthers = func(context.Context, string, string, []byte) (map[string][]byte, bool) {
 				return nil, false
 			}
 		})
-		l.passes(query("KILL QUERY 12"), ok)
+		l.wantForwarded(query("KILL QUERY 12"), ok)
 
-		l.another("b")
-		if number := l.kills(query("KILL QUERY 12")); number != 1105 {
+		l.anotherConn("b")
+		if number := l.sendKill(query("KILL QUERY 12")); number != 1105 {
 			t.Errorf("KILL with connections to two servers: got MySQL error %d, want 1105", number)
 		}
 
-		l.passes(query("show processlist"), ok)
-		l.passes(query("KILL 12"), ok)
-		l.passes(query("KILL 13"), ok)
+		l.wantForwarded(query("show processlist"), ok)
+		l.wantForwarded(query("KILL 12"), ok)
+		l.wantForwarded(query("KILL 13"), ok)
 	})
 }
 
@@ -247,79 +247,79 @@ func TestKillDropsAHeldStatement(t *testing.T) {
 			l := loggedIn(t, classic)
 			l.budgetWait.Store(int64(time.Hour))
 			l.user.sends(tc.before)
-			sender := l.another("a")
-			if number := sender.kills(query("KILL QUERY 4711")); number != 0 {
+			sender := l.anotherConn("a")
+			if number := sender.sendKill(query("KILL QUERY 4711")); number != 0 {
 				t.Errorf("%s: KILL failed with MySQL error %d, want success", name, number)
 			}
 
 			l.user.sends(tc.after)
-			if got, sent := l.user.takes(), l.server.takes(); got != interrupted || sent != "" {
+			if got, sent := l.user.received(), l.server.received(); got != interrupted || sent != "" {
 				t.Errorf("%s: the user received %q and the database %.60q, want an interruption error and nothing sent",
 					name, got, sent)
 			}
 
 			l.budgetWait.Store(0)
-			l.passes(query("SELECT 1"), ok)
+			l.wantForwarded(query("SELECT 1"), ok)
 			if got := l.recorded("result", "errno"); !slices.Equal(got, []string{"1317", ""}) {
 				t.Errorf("%s: recorded error numbers = %q, want 1317 and then none", name, got)
 			}
-			sender.hasOutcome("cancel|4711")
+			sender.wantKillOutcome("cancel|4711")
 		})
 	}
 }
 
-func TestDroppedExecutionLeavesNothingBehind(t *testing.T) {
+func TestDroppedExecuteResetsPreparedStatement(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		const withTypes, withoutTypes = executes + "\x00\x01\x01\x00\x07", executes + "\x00\x00\x07"
 		l := loggedIn(t, classic)
-		l.passes(packets(0, "\x16SELECT ?"), preparedAs(1)...)
+		l.wantForwarded(packets(0, "\x16SELECT ?"), preparedAs(1)...)
 
 		l.budgetWait.Store(int64(time.Hour))
 		l.user.sends(packets(0, withTypes))
-		l.another("a").kills(query("KILL QUERY 4711"))
+		l.anotherConn("a").sendKill(query("KILL QUERY 4711"))
 		l.budgetWait.Store(0)
-		if got := l.server.takes(); got != packets(0, "\x1a"+firstID) {
+		if got := l.server.received(); got != packets(0, "\x1a"+firstID) {
 			t.Fatalf("the database received %q, want a reset of the long data", got)
 		}
 		l.server.sends(packets(1, ok))
 
 		l.user.sends(packets(0, withoutTypes))
-		got := l.user.takes()
+		got := l.user.received()
 		if !strings.Contains(got, "interrupted") || !strings.Contains(got, "bind the parameters again") {
 			t.Errorf("the user received %q, want the interruption and a request to bind the parameters again", got)
 		}
-		l.passes(packets(0, withTypes), ok)
-		l.passes(packets(0, withoutTypes), ok)
+		l.wantForwarded(packets(0, withTypes), ok)
+		l.wantForwarded(packets(0, withoutTypes), ok)
 	})
 }
 
-func TestEndKillsOnlyOnTheRightServer(t *testing.T) {
+func TestRevocationKillsStatementOnlyOnRightServer(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		a, b := twoServers()
-		l := running(t, b, a)
+		l := withRunningQuery(t, b, a)
 		l.end(errors.New("revoked"))
 		<-l.served
-		hasKills(t, a, "KILL 4711")
-		hasKills(t, b)
-		l.hasOutcome("cancel|4711")
+		wantKills(t, a, "KILL 4711")
+		wantKills(t, b)
+		l.wantKillOutcome("cancel|4711")
 	})
 }
 
-func TestEndDoesNotKillAnUnidentifiedConnection(t *testing.T) {
+func TestRevocationDoesNotKillUnidentifiedConnection(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		a, _ := twoServers()
-		l := newLink(t, func(l *link) { l.stream.Dial = a.dial })
+		l := newProxiedConn(t, func(l *proxiedConn) { l.stream.Dial = a.dial })
 		l.authenticates(classic)
 		l.server.sends(identityRow(true, "77", "a", clientPort)) // an SQL proxy sent a greeting whose ID is not the server's
 		l.user.sends(query("SELECT SLEEP(100)"))
 		l.end(errors.New("revoked"))
 		<-l.served
-		hasKills(t, a)
-		l.hasOutcome("not_cancelled|4711")
+		wantKills(t, a)
+		l.wantKillOutcome("not_cancelled|4711")
 	})
 }
 
-func TestEndKillsAfterAPasswordRotation(t *testing.T) {
+func TestRevocationKillsStatementAfterPasswordRotation(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		database, secret, soon string // soon is the secret's value one second after the revocation
@@ -335,7 +335,7 @@ func TestEndKillsAfterAPasswordRotation(t *testing.T) {
 			a := &fakeServer{name: "a", port: clientPort, password: tc.database}
 			var secret atomic.Pointer[string]
 			secret.Store(new(password))
-			l := loggedIn(t, classic, func(l *link) {
+			l := loggedIn(t, classic, func(l *proxiedConn) {
 				l.stream.Dial, l.stream.Secret = a.dial, func(string) (string, error) { return *secret.Load(), nil }
 			})
 			l.user.sends(query("UPDATE"))
@@ -348,7 +348,7 @@ func TestEndKillsAfterAPasswordRotation(t *testing.T) {
 			if got := a.seen("denied"); len(got) != tc.denied {
 				t.Errorf("%s: failed logins = %q, want %d", name, got, tc.denied)
 			}
-			l.hasOutcome(tc.outcome + "|4711")
+			l.wantKillOutcome(tc.outcome + "|4711")
 			if l.leftRunning.Load() != (tc.outcome == "not_cancelled") {
 				t.Errorf("%s: reported as left running = %t, want true only if the KILL was not delivered",
 					name, l.leftRunning.Load())
@@ -396,7 +396,7 @@ func FuzzReadRow(f *testing.F) {
 func TestFailedKillDoesNotQuoteAPassword(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l := loggedIn(t, classic)
-		l.passes(query("KILL 12) /* IDENTIFIED BY 'secret' */"), failure(1064, "near ') /* IDENTIFIED BY 'secret'"))
+		l.wantForwarded(query("KILL 12) /* IDENTIFIED BY 'secret' */"), failure(1064, "near ') /* IDENTIFIED BY 'secret'"))
 
 		got := l.recorded("not_cancelled", "message")
 		if !slices.Equal(got, []string{"42000"}) {
@@ -405,12 +405,12 @@ func TestFailedKillDoesNotQuoteAPassword(t *testing.T) {
 	})
 }
 
-func TestKillKeepsAnotherUpstreamsPassword(t *testing.T) {
+func TestKillDoesNotSendAnotherUpstreamsPassword(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		old := &fakeServer{name: "a", port: clientPort, password: "of the new server"}
-		l := running(t, old)
+		l := withRunningQuery(t, old)
 		elapse(time.Second)
-		l.another("b", func(moved *link) {
+		l.anotherConn("b", func(moved *proxiedConn) {
 			moved.stream.Upstream.URL = "mysql://new:3306"
 			moved.stream.Secret = func(string) (string, error) { return old.password, nil }
 		})
@@ -428,12 +428,12 @@ func TestKillDropsAHeldMaskedStatement(t *testing.T) {
 		l := loggedIn(t, classic)
 		l.budgetWait.Store(int64(time.Hour))
 		l.user.sends(query("SET PASSWORD = 'secret'; DROP TABLE t"))
-		l.another("a").kills(query("KILL QUERY 4711"))
+		l.anotherConn("a").sendKill(query("KILL QUERY 4711"))
 		l.budgetWait.Store(0)
 
 		got := l.recorded("statement full_text result", "errno", "masked", "sql")
 		want := []string{"1317|true|SET PASSWORD = '********'; DROP TABLE t"}
-		if sent := l.server.takes(); sent != "" || !slices.Equal(got, want) {
+		if sent := l.server.received(); sent != "" || !slices.Equal(got, want) {
 			t.Errorf("the database received %q and the audit log has %q, want nothing sent and %q", sent, got, want)
 		}
 	})

@@ -47,7 +47,7 @@ func TestServerDisconnectAddsNoError(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			conn := &resetConn{}
-			l := loggedIn(t, classic, func(l *link) { conn.Conn, l.stream.Server = l.stream.Server, conn })
+			l := loggedIn(t, classic, func(l *proxiedConn) { conn.Conn, l.stream.Server = l.stream.Server, conn })
 			conn.failsWrites.Store(tc.failsWrites)
 			l.user.sends(tc.command)
 			if tc.lastWords != "" {
@@ -56,7 +56,7 @@ func TestServerDisconnectAddsNoError(t *testing.T) {
 			l.server.conn.Close()
 
 			<-l.served
-			if got := l.user.takes(); got != tc.lastWords || l.err == nil {
+			if got := l.user.received(); got != tc.lastWords || l.err == nil {
 				t.Errorf("%s: the user received %q and Serve returned %v, want only the server's last bytes and an error",
 					name, got, l.err)
 			}

@@ -92,7 +92,7 @@ func (p *peer) sends(data string) {
 }
 
 // received returns the bytes that have arrived since the last call.
-func (p *peer) takes() string {
+func (p *peer) received() string {
 	synctest.Wait()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -102,7 +102,7 @@ func (p *peer) takes() string {
 
 // proxiedConn is a connection from a user through the gateway to a database. It also acts as the gateway's
 // permit, which allows only the account reader.
-type link struct {
+type proxiedConn struct {
 	t            *testing.T
 	ctx          context.Context
 	end          context.CancelCauseFunc
@@ -126,19 +126,19 @@ type link struct {
 	events []gate.Event
 }
 
-func (l *link) Context() context.Context { return l.ctx }
-func (l *link) Err() error               { return context.Cause(l.ctx) }
-func (l *link) RecordsContent() bool     { return l.content }
-func (l *link) Spend(int) time.Duration  { return time.Duration(l.budgetWait.Load()) }
+func (l *proxiedConn) Context() context.Context { return l.ctx }
+func (l *proxiedConn) Err() error               { return context.Cause(l.ctx) }
+func (l *proxiedConn) RecordsContent() bool     { return l.content }
+func (l *proxiedConn) Spend(int) time.Duration  { return time.Duration(l.budgetWait.Load()) }
 
-func (l *link) Authorize(op policy.Operation) error {
+func (l *proxiedConn) Authorize(op policy.Operation) error {
 	if op.Account != "reader" {
 		return gate.ErrDenied
 	}
 	return nil
 }
 
-func (l *link) Record(events ...gate.Event) error {
+func (l *proxiedConn) Record(events ...gate.Event) error {
 	l.mu.Lock()
 	disk := l.disk
 	l.mu.Unlock()
@@ -154,7 +154,7 @@ func (l *link) Record(events ...gate.Event) error {
 	return nil
 }
 
-func (l *link) setDisk(disk func() error) {
+func (l *proxiedConn) setDisk(disk func() error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.disk = disk
@@ -162,7 +162,7 @@ func (l *link) setDisk(disk func() error) {
 
 // recorded returns one string for each event whose name is in the space-separated list names. The string is
 // the event's details for keys, joined by "|", followed by its content.
-func (l *link) recorded(names string, keys ...string) (all []string) {
+func (l *proxiedConn) recorded(names string, keys ...string) (all []string) {
 	time.Sleep(2 * time.Second) // results are recorded with a delay
 	synctest.Wait()
 
@@ -201,8 +201,8 @@ const classic = mysqlwire.Understood &^ mysqlwire.DeprecateEOF
 
 // newProxiedConn starts the gateway. At the end of the test the user disconnects, and all goroutines must
 // then exit.
-func newLink(t *testing.T, options ...func(*link)) *link {
-	l := &link{t: t, content: true, served: make(chan struct{}), dialed: make(chan *peer, 10),
+func newProxiedConn(t *testing.T, options ...func(*proxiedConn)) *proxiedConn {
+	l := &proxiedConn{t: t, content: true, served: make(chan struct{}), dialed: make(chan *peer, 10),
 		gateway: &mysql.Gateway{}, serverName: "a", id: 4711}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
 	l.stream = gateway.Stream{Permit: l, User: "ana@example.com", RequestID: "4f1c",
@@ -241,58 +241,58 @@ func newLink(t *testing.T, options ...func(*link)) *link {
 }
 
 // authenticates runs the login up to and including the server's OK packet.
-func (l *link) authenticates(capabilities mysqlwire.Capabilities) {
+func (l *proxiedConn) authenticates(capabilities mysqlwire.Capabilities) {
 	l.server.sends(greetingWithID(mysqlwire.NativePassword, l.id))
 	l.user.sends(login("reader", capabilities, mysqlwire.Attribute{Name: "_pid", Value: l.pid}))
 	l.server.sends(packets(2, ok))
 }
 
-func loggedIn(t *testing.T, capabilities mysqlwire.Capabilities, options ...func(*link)) *link {
-	l := newLink(t, options...)
+func loggedIn(t *testing.T, capabilities mysqlwire.Capabilities, options ...func(*proxiedConn)) *proxiedConn {
+	l := newProxiedConn(t, options...)
 	l.authenticates(capabilities)
 	l.server.sends(identityRow(capabilities&mysqlwire.DeprecateEOF == 0, strconv.Itoa(int(l.id)), l.serverName,
 		clientPort))
-	if got := l.user.takes(); !strings.HasSuffix(got, packets(2, ok)) {
+	if got := l.user.received(); !strings.HasSuffix(got, packets(2, ok)) {
 		t.Fatalf("at the end of the login the user received %q, want OK", got)
 	}
-	l.server.takes()
+	l.server.received()
 	return l
 }
 
 // wantForwarded sends a command and its response, and checks that both arrive unchanged. The next command
 // must be held until the last byte of the response, and no longer.
-func (l *link) passes(command string, answer ...string) {
+func (l *proxiedConn) wantForwarded(command string, answer ...string) {
 	l.t.Helper()
 	ping, first := packets(0, "\x0e"), byte(len(command)/mysqlwire.MaxPayload+1)
 	l.user.sends(command + ping)
 	all := packets(first, answer...)
-	got := l.server.takes()
+	got := l.server.received()
 
 	if all != "" {
 		l.server.sends(all[:len(all)-1])
-		if got += l.server.takes(); got != command {
+		if got += l.server.received(); got != command {
 			l.t.Fatalf("command %.60q: before the end of the response the database received %.60q, want only that command",
 				command, got)
 		}
 		l.server.sends(all[len(all)-1:])
 	}
-	if got += l.server.takes(); got != command+ping {
+	if got += l.server.received(); got != command+ping {
 		l.t.Fatalf("command %.60q: after the response the database received %.60q, want the command and the next ping",
 			command, got)
 	}
 
 	l.server.sends(packets(1, ok))
-	if got := l.user.takes(); got != all+packets(1, ok) {
+	if got := l.user.received(); got != all+packets(1, ok) {
 		l.t.Fatalf("command %.60q: the user received %.200q, want the unchanged response", command, got)
 	}
 }
 
 // wantFinalError waits until the connection ends, and checks the error in the last packet that the user
 // received.
-func (l *link) endsWith(number uint16, text string) {
+func (l *proxiedConn) wantFinalError(number uint16, text string) {
 	l.t.Helper()
 	<-l.served
-	got := l.user.takes()
+	got := l.user.received()
 	e := mysqlwire.ParseError([]byte(got[max(0, strings.LastIndexByte(got, mysqlwire.Failure)):]))
 	if e.Number != number || !strings.Contains(e.Message, text) || l.err == nil {
 		l.t.Errorf("the user received %.200q and Serve returned %v, want MySQL error %d with %q", got, l.err, number, text)

@@ -20,11 +20,11 @@ func parseLogin(t *testing.T, packet string) *mysqlwire.Login {
 	return l
 }
 
-func TestOnlyWhatIsUnderstoodIsOfferedAndTaken(t *testing.T) {
+func TestLoginNegotiatesOnlySupportedCapabilities(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		l := newLink(t)
+		l := newProxiedConn(t)
 		l.server.sends(greeting(mysqlwire.CachingSHA2))
-		g, err := mysqlwire.ParseGreeting([]byte(l.user.takes()[mysqlwire.HeaderSize:]))
+		g, err := mysqlwire.ParseGreeting([]byte(l.user.received()[mysqlwire.HeaderSize:]))
 		const localFiles, queryAttributes, optionalMetadata, expiredPasswords = 1 << 7, 1 << 27, 1 << 25, 1 << 22
 		const never = localFiles | queryAttributes | optionalMetadata | expiredPasswords | mysqlwire.Compress |
 			mysqlwire.CompressZstd | mysqlwire.TLS
@@ -34,7 +34,7 @@ func TestOnlyWhatIsUnderstoodIsOfferedAndTaken(t *testing.T) {
 		}
 
 		l.user.sends(login("reader", ^(mysqlwire.Compress | mysqlwire.CompressZstd)))
-		got := parseLogin(t, l.server.takes())
+		got := parseLogin(t, l.server.received())
 		attributes := []mysqlwire.Attribute{{Name: "program_name", Value: "mysql"},
 			{Name: "iapmesh_user", Value: "ana@example.com"}, {Name: "iapmesh_request", Value: "4f1c"}}
 		if got.Capabilities != mysqlwire.Understood || got.User != "reader" || got.Database != "shop" ||
@@ -46,13 +46,13 @@ func TestOnlyWhatIsUnderstoodIsOfferedAndTaken(t *testing.T) {
 
 		const other = "another nonce, of 20"
 		l.server.sends(packets(2, string(mysqlwire.Switch(mysqlwire.NativePassword, []byte(other)))))
-		if got := l.server.takes(); got != packets(3, string(mysqlwire.Prove(mysqlwire.NativePassword, password, []byte(other)))) {
+		if got := l.server.received(); got != packets(3, string(mysqlwire.Prove(mysqlwire.NativePassword, password, []byte(other)))) {
 			t.Errorf("after an auth switch the database received %q, want a proof for the new nonce", got)
 		}
 
 		l.server.sends(packets(4, ok))
 		l.server.sends(identityRow(false, "4711", "a", clientPort))
-		if got := l.user.takes(); got != packets(2, ok) {
+		if got := l.user.received(); got != packets(2, ok) {
 			t.Errorf("the user received %q, want OK", got)
 		}
 
@@ -63,7 +63,7 @@ func TestOnlyWhatIsUnderstoodIsOfferedAndTaken(t *testing.T) {
 	})
 }
 
-func TestARefusedUserLeavesTheServerNoHalfLogin(t *testing.T) {
+func TestRefusedLoginStillCompletesServerHandshake(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		sent   string
@@ -82,25 +82,25 @@ func TestARefusedUserLeavesTheServerNoHalfLogin(t *testing.T) {
 		{"", 1053, "timeout"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newLink(t)
+			l := newProxiedConn(t)
 			l.server.sends(greeting(mysqlwire.NativePassword))
 			if l.user.sends(tc.sent); tc.sent == "" {
 				time.Sleep(8 * time.Second)
 			}
 
-			got := parseLogin(t, l.server.takes())
+			got := parseLogin(t, l.server.received())
 			l.server.sends(packets(2, string(mysqlwire.Switch("sha256_password", []byte(nonce)))))
-			if answer := l.server.takes(); got.User != "iapmesh-declined" || len(got.Proof) > 0 ||
+			if answer := l.server.received(); got.User != "iapmesh-declined" || len(got.Proof) > 0 ||
 				got.Capabilities&mysqlwire.PluginAuth == 0 || answer != packets(3, "") {
 				t.Errorf("%s: the database received the login %+v and then %q, want iapmesh-declined without a proof, and an empty reply",
 					tc.says, got, answer)
 			}
-			l.endsWith(tc.number, tc.says)
+			l.wantFinalError(tc.number, tc.says)
 		})
 	}
 }
 
-func TestAFailedLoginSaysWhoseFaultItIs(t *testing.T) {
+func TestFailedLoginDistinguishesMeshAndUserErrors(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		answer string
@@ -113,41 +113,41 @@ func TestAFailedLoginSaysWhoseFaultItIs(t *testing.T) {
 		{"", 1053, "malformed"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newLink(t)
+			l := newProxiedConn(t)
 			l.server.sends(greeting(mysqlwire.NativePassword))
 			l.user.sends(login("reader", classic))
 			l.server.sends(packets(2, tc.answer))
-			l.endsWith(tc.number, tc.says)
-			if strings.Contains(l.server.takes(), password) {
+			l.wantFinalError(tc.number, tc.says)
+			if strings.Contains(l.server.received(), password) {
 				t.Errorf("after the response %q, the password was sent in plain text", tc.answer)
 			}
 		})
 	}
 }
 
-func TestAServerWithoutTLSGetsNoProof(t *testing.T) {
+func TestServerWithoutTLSGetsNoPasswordProof(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		l := newLink(t)
+		l := newProxiedConn(t)
 		synctest.Wait()
 		l.stream.TLS = &tls.Config{}
 
 		g := mysqlwire.Greeting{Nonce: []byte(nonce), Capabilities: classic}
 		l.server.sends(packets(0, string(g.Payload())))
 		l.user.sends(login("reader", classic))
-		l.endsWith(1053, "does not offer TLS")
-		if got := parseLogin(t, l.server.takes()); len(got.Proof) > 0 {
+		l.wantFinalError(1053, "does not offer TLS")
+		if got := parseLogin(t, l.server.received()); len(got.Proof) > 0 {
 			t.Errorf("the server received the login %+v, want no password proof", got)
 		}
 	})
 }
 
-func TestTheUserDoesNotWaitLongForAServerThatHangs(t *testing.T) {
+func TestLoginTimesOutWhenServerHangs(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		l, began := newLink(t), time.Now()
-		if l.endsWith(1053, "timeout"); time.Since(began) != 10*time.Second {
+		l, began := newProxiedConn(t), time.Now()
+		if l.wantFinalError(1053, "timeout"); time.Since(began) != 10*time.Second {
 			t.Errorf("the login failed after %s, want 10s", time.Since(began))
 		}
-		if got := parseLogin(t, l.server.takes()); got.User != "iapmesh-declined" || got.Method != mysqlwire.CachingSHA2 {
+		if got := parseLogin(t, l.server.received()); got.User != "iapmesh-declined" || got.Method != mysqlwire.CachingSHA2 {
 			t.Errorf("login that the server reads after it recovers = %+v, want iapmesh-declined with caching_sha2_password",
 				got)
 		}

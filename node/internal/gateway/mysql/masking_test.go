@@ -15,7 +15,7 @@ func TestMaskedStatement(t *testing.T) {
 			masked = "ALTER USER a IDENTIFED BY '********'; DROP TABLE t"
 		)
 		l := loggedIn(t, classic)
-		l.passes(query(sql), failure(1064, "near 'IDENTIFED BY 'secret''"))
+		l.wantForwarded(query(sql), failure(1064, "near 'IDENTIFED BY 'secret''"))
 
 		got := l.recorded("statement full_text result", "event", "masked", "sql", "message")
 		want := []string{"statement|true|" + masked + "|", "full_text|||" + sql, "result|true|" + masked + "|"}
@@ -29,8 +29,8 @@ func TestMaskedPreparedStatement(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		const sql, masked = "/* c */ SET PASSWORD = 'secret'", "|true|/* c */ SET PASSWORD = '********'|"
 		l := loggedIn(t, classic)
-		l.passes(packets(0, "\x16"+sql), preparedAs(0)...)
-		l.passes(packets(0, executes), failure(1819, "secret is too short"))
+		l.wantForwarded(packets(0, "\x16"+sql), preparedAs(0)...)
+		l.wantForwarded(packets(0, executes), failure(1819, "secret is too short"))
 
 		got := l.recorded("prepare statement full_text result", "event", "masked", "sql", "message")
 		want := []string{"prepare" + masked, "full_text|||" + sql, "result" + masked, "statement" + masked,
@@ -47,7 +47,7 @@ func TestLongMaskedStatement(t *testing.T) {
 			"DROP TABLE t"
 		l := loggedIn(t, classic)
 		l.content = false
-		l.passes(query(sql), ok)
+		l.wantForwarded(query(sql), ok)
 
 		shown := strings.Join(l.recorded("statement more", "sql"), "")
 		if !strings.HasSuffix(shown, "DROP TABLE t") || strings.Join(l.recorded("full_text"), "") != sql {

@@ -20,7 +20,7 @@ import (
 )
 
 // runProbe probes the login at the fake server. It returns nil if the probe succeeds.
-func probes(t *testing.T, g *mysql.Gateway, f *fakeServer, config *tls.Config) *probe.Failure {
+func runProbe(t *testing.T, g *mysql.Gateway, f *fakeServer, config *tls.Config) *probe.Failure {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
@@ -57,7 +57,7 @@ func certificateFor(t *testing.T, host string) (*tls.Config, *x509.CertPool) {
 	return &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: private}}}, roots
 }
 
-func TestProbe(t *testing.T) {
+func TestProbeExplainsLoginFailures(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		server       *fakeServer
@@ -70,7 +70,7 @@ func TestProbe(t *testing.T) {
 		{&fakeServer{password: "other"}, "refuses the password", "set shop-reader"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			f := probes(t, &mysql.Gateway{}, tc.server, nil)
+			f := runProbe(t, &mysql.Gateway{}, tc.server, nil)
 			if f == nil || !strings.Contains(f.Cause, tc.says) || !strings.Contains(f.Remedy, tc.advice) {
 				t.Errorf("probe failure = %+v, want cause %q and remedy %q", f, tc.says, tc.advice)
 			}
@@ -97,7 +97,7 @@ func TestUnverifiedServerGetsADeclinedLogin(t *testing.T) {
 			}
 
 			for range 2 { // the second probe may resume a TLS session
-				failed := probes(t, g, f, config)
+				failed := runProbe(t, g, f, config)
 				if (failed == nil) != (name == "trusted") || failed != nil && failed.Risk != probe.AbortsLogin {
 					t.Errorf("%s: probe failure = %+v, want none if trusted, and otherwise the risk AbortsLogin", name, failed)
 				}
@@ -119,7 +119,7 @@ func TestAbortedHandshakesStayBelowTheLimit(t *testing.T) {
 		// Probe every 10 s at first, and then less and less often for a year.
 		var last *probe.Failure
 		for began := time.Now(); time.Since(began) < 365*24*time.Hour; {
-			last = probes(t, g, f, config)
+			last = runProbe(t, g, f, config)
 			elapse(10*time.Second + time.Since(began)/20)
 		}
 		aborted, declined := len(f.seen("aborted")), len(f.seen("denied iapmesh-declined"))
@@ -129,7 +129,7 @@ func TestAbortedHandshakesStayBelowTheLimit(t *testing.T) {
 		}
 
 		config.MinVersion = tls.VersionTLS12
-		if failed := probes(t, g, f, config); failed != nil {
+		if failed := runProbe(t, g, f, config); failed != nil {
 			t.Errorf("probe after fixing the TLS version = %+v, want success", failed)
 		}
 	})
@@ -138,9 +138,9 @@ func TestAbortedHandshakesStayBelowTheLimit(t *testing.T) {
 func TestLoginsThatFailTogetherCauseAShortPause(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		g := &mysql.Gateway{}
-		var pool []*link
+		var pool []*proxiedConn
 		for range 50 {
-			l := newLink(t, func(l *link) { l.gateway = g })
+			l := newProxiedConn(t, func(l *proxiedConn) { l.gateway = g })
 			l.server.sends(greeting(mysqlwire.NativePassword))
 			l.user.sends(login("reader", classic))
 			pool = append(pool, l)
@@ -150,11 +150,11 @@ func TestLoginsThatFailTogetherCauseAShortPause(t *testing.T) {
 			<-l.served
 		}
 
-		if probes(t, g, &fakeServer{}, nil) == nil {
+		if runProbe(t, g, &fakeServer{}, nil) == nil {
 			t.Error("the probe succeeded right after the failed logins, want a pause")
 		}
 		elapse(11 * time.Second)
-		if failed := probes(t, g, &fakeServer{}, nil); failed != nil {
+		if failed := runProbe(t, g, &fakeServer{}, nil); failed != nil {
 			t.Errorf("probe after the pause = %+v, want success", failed)
 		}
 	})
@@ -168,14 +168,14 @@ func TestIdentityQueryLeavesNoWarning(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			a, _ := twoServers()
-			l := newLink(t, func(l *link) { l.stream.Dial = a.dial })
+			l := newProxiedConn(t, func(l *proxiedConn) { l.stream.Dial = a.dial })
 			l.authenticates(capabilities)
-			l.server.takes()
+			l.server.received()
 
 			row := identityRow(capabilities == classic, "4711", "a", clientPort)
 			last := len(row) - len(packets(0, eof))
 			l.server.sends(row[:last] + packets(row[last+3], warning))
-			if got := l.server.takes(); got != query("SELECT 1") {
+			if got := l.server.received(); got != query("SELECT 1") {
 				t.Fatalf("after a warning, the database received %q, want SELECT 1 to clear it", got)
 			}
 
@@ -183,24 +183,24 @@ func TestIdentityQueryLeavesNoWarning(t *testing.T) {
 			l.user.sends(query("UPDATE"))
 			l.end(errors.New("revoked"))
 			<-l.served
-			hasKills(t, a, "KILL 4711")
+			wantKills(t, a, "KILL 4711")
 		})
 	}
 }
 
-func TestUserReadsWhyInitConnectFailed(t *testing.T) {
+func TestInitConnectFailureIsShownToUser(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		l := newLink(t)
+		l := newProxiedConn(t)
 		l.authenticates(classic)
 		l.server.sends(packets(1, failure(1184, "init_connect command failed")))
 		l.server.conn.Close()
-		l.endsWith(1184, "init_connect")
+		l.wantFinalError(1184, "init_connect")
 	})
 }
 
 // watchLogins returns an option that sends to asked every login that the monitor is asked to probe.
-func watchLogins(asked chan probe.Login) func(*link) {
-	return func(l *link) {
+func watchLogins(asked chan probe.Login) func(*proxiedConn) {
+	return func(l *proxiedConn) {
 		l.stream.Logins = probe.NewMonitor(probe.Config{Now: time.Now, Changed: func() bool { return false },
 			Find: func(login probe.Login) *probe.Target {
 				asked <- login
@@ -213,26 +213,26 @@ func watchLogins(asked chan probe.Login) func(*link) {
 func TestRefusedHostIsReported(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		asked := make(chan probe.Login, 10)
-		l := newLink(t, watchLogins(asked))
+		l := newProxiedConn(t, watchLogins(asked))
 		l.server.sends(packets(0, failure(1130, "Host is not allowed")))
-		l.endsWith(1130, "Host is not allowed")
+		l.wantFinalError(1130, "Host is not allowed")
 		if len(asked) == 0 || (<-asked).Account != "reader" {
 			t.Error("the monitor was not asked to probe the account reader after the refusal")
 		}
 	})
 }
 
-func TestUserDoesNotGetIntoTheSandbox(t *testing.T) {
+func TestExpiredPasswordDoesNotLetUserSetNewOne(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		asked := make(chan probe.Login, 10)
-		l := newLink(t, watchLogins(asked))
+		l := newProxiedConn(t, watchLogins(asked))
 		l.authenticates(classic)
 		l.user.sends(query("SET PASSWORD = PASSWORD('mine')"))
 		l.server.sends(packets(1, failure(1064, "syntax error")))
 		l.server.sends(packets(1, failure(1820, "You must SET PASSWORD")))
 
-		l.endsWith(1820, "the mesh cannot log in")
-		if got := l.server.takes(); strings.Contains(got, "mine") || len(asked) == 0 {
+		l.wantFinalError(1820, "the mesh cannot log in")
+		if got := l.server.received(); strings.Contains(got, "mine") || len(asked) == 0 {
 			t.Errorf("the database received %q and %d probes were requested, want no SET PASSWORD and at least one probe",
 				got, len(asked))
 		}
@@ -241,15 +241,15 @@ func TestUserDoesNotGetIntoTheSandbox(t *testing.T) {
 
 func TestSlowAuditLogDeclinesTheLogin(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		l := newLink(t)
+		l := newProxiedConn(t)
 		l.budgetWait.Store(int64(30 * time.Second))
 		l.server.sends(greeting(mysqlwire.NativePassword))
 		l.user.sends(login("reader", classic))
 
 		elapse(9500 * time.Millisecond)
-		if got := parseLogin(t, l.server.takes()); got.User != "iapmesh-declined" {
+		if got := parseLogin(t, l.server.received()); got.User != "iapmesh-declined" {
 			t.Errorf("the database received the login %+v, want iapmesh-declined", got)
 		}
-		l.endsWith(1105, "waited too long")
+		l.wantFinalError(1105, "waited too long")
 	})
 }

@@ -30,7 +30,7 @@ func preparedAs(parameters int) []string {
 
 // Each of the 256 command bytes must be refused, recorded before it is forwarded, or on a short list of
 // commands that need no record.
-func TestNoCommandGoesAroundTheRecord(t *testing.T) {
+func TestNoCommandBypassesAuditLog(t *testing.T) {
 	t.Parallel()
 	const (
 		unrecorded = "\x01\x0e\x18\x19\x1a\x1b" // quit, ping, long data, close, reset, set option
@@ -41,15 +41,15 @@ func TestNoCommandGoesAroundTheRecord(t *testing.T) {
 			l, command, disk := loggedIn(t, classic), packets(0, string([]byte{byte(first)})+firstID), make(chan error)
 			l.setDisk(func() error { return <-disk })
 			l.user.sends(command)
-			before := l.server.takes()
+			before := l.server.received()
 			close(disk)
-			after, answer := l.server.takes(), l.user.takes()
+			after, answer := l.server.received(), l.user.received()
 
 			switch {
 			case strings.IndexByte(unrecorded, byte(first)) >= 0 && before == command:
 			case strings.IndexByte(recorded, byte(first)) >= 0 && before == "" && after == command:
 			case before+after == "" && strings.Contains(answer, "#42000iapmesh: ") && l.recorded("refused") != nil:
-				l.passes(query("SELECT 1"), ok)
+				l.wantForwarded(query("SELECT 1"), ok)
 			default:
 				t.Errorf("command %d: the database received %q before the audit record and %q after it, want it refused or recorded first",
 					first, before, after)
@@ -58,19 +58,19 @@ func TestNoCommandGoesAroundTheRecord(t *testing.T) {
 	}
 }
 
-func TestAStatementWithoutARecordDoesNotRun(t *testing.T) {
+func TestStatementIsNotSentIfRecordingFails(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l := loggedIn(t, classic)
 		l.setDisk(func() error { return gate.ErrNotRecorded })
 		l.user.sends(query("DROP TABLE orders"))
-		l.endsWith(1053, "could not be recorded")
-		if got := l.server.takes(); got != "" || len(l.dialed) > 0 {
+		l.wantFinalError(1053, "could not be recorded")
+		if got := l.server.received(); got != "" || len(l.dialed) > 0 {
 			t.Errorf("the database received %q, want nothing and no connection for a KILL", got)
 		}
 	})
 }
 
-func TestEachAnswerEndsWhereItDoes(t *testing.T) {
+func TestGatewayFindsEndOfEveryResponseType(t *testing.T) {
 	t.Parallel()
 	for _, withEOF := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
@@ -82,16 +82,16 @@ func TestEachAnswerEndsWhereItDoes(t *testing.T) {
 			}
 
 			l := loggedIn(t, capabilities)
-			l.passes(query("UPDATE"), "\x00\xfc\x00\x01\x00\x02\x00\x00\x00")
-			l.passes(query("SELECT"), slices.Concat(columns, []string{"\x00", "\xfb", "\x01\xff", end(2)})...)
-			l.passes(query("CALL"), slices.Concat(columns, []string{"\x01a", end(0x0a), "\x00\x02\x00\x0a\x00\x00\x00", ok})...)
-			l.passes(query("FAILS"), slices.Concat(columns, []string{"\x01a", failure(1317, "interrupted")})...)
-			l.passes(packets(0, "\x16SELECT"), slices.Concat([]string{"\x00" + firstID + "\x01\x00\x00\x00\x00\x00\x00"}, columns[1:])...)
-			l.passes(packets(0, "\x17"+firstID+"\x01\x01\x00\x00\x00"), "\x01", column, end(0x42))
-			l.passes(packets(0, "\x1c"+firstID+firstID), "\x00\x00\x01a", end(0x42))
-			l.passes(packets(0, "\x19"+firstID))
-			l.passes(packets(0, "\x04orders\x00"), column, end(2))
-			l.passes(packets(0, "\x09"), "Uptime: 1")
+			l.wantForwarded(query("UPDATE"), "\x00\xfc\x00\x01\x00\x02\x00\x00\x00")
+			l.wantForwarded(query("SELECT"), slices.Concat(columns, []string{"\x00", "\xfb", "\x01\xff", end(2)})...)
+			l.wantForwarded(query("CALL"), slices.Concat(columns, []string{"\x01a", end(0x0a), "\x00\x02\x00\x0a\x00\x00\x00", ok})...)
+			l.wantForwarded(query("FAILS"), slices.Concat(columns, []string{"\x01a", failure(1317, "interrupted")})...)
+			l.wantForwarded(packets(0, "\x16SELECT"), slices.Concat([]string{"\x00" + firstID + "\x01\x00\x00\x00\x00\x00\x00"}, columns[1:])...)
+			l.wantForwarded(packets(0, "\x17"+firstID+"\x01\x01\x00\x00\x00"), "\x01", column, end(0x42))
+			l.wantForwarded(packets(0, "\x1c"+firstID+firstID), "\x00\x00\x01a", end(0x42))
+			l.wantForwarded(packets(0, "\x19"+firstID))
+			l.wantForwarded(packets(0, "\x04orders\x00"), column, end(2))
+			l.wantForwarded(packets(0, "\x09"), "Uptime: 1")
 
 			want := []string{"1|UPDATE|256|||", "2|SELECT|3|||", "3|CALL|3|||", "4|FAILS|1|42000|1317|interrupted",
 				"5|SELECT|0|||", "6|SELECT|0|||", "7|SELECT|1|||", "8||1|||", "9||0|||"}
@@ -102,12 +102,12 @@ func TestEachAnswerEndsWhereItDoes(t *testing.T) {
 	}
 }
 
-func TestLongPacketsPassWhole(t *testing.T) {
+func TestMultiPacketStatementIsForwardedAndRecordedWhole(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l := loggedIn(t, classic)
 		sql := strings.Repeat("äb ", mysqlwire.MaxPayload/4) + "\xff\x00 DROP TABLE orders"
 		row := "\xfe" + strings.Repeat("\xff", mysqlwire.MaxPayload+1)
-		l.passes(query(sql), "\x01", column, eof, row, row[:mysqlwire.MaxPayload], eof)
+		l.wantForwarded(query(sql), "\x01", column, eof, row, row[:mysqlwire.MaxPayload], eof)
 
 		var whole strings.Builder
 		for _, piece := range l.recorded("statement more", "quoted", "sql") {
@@ -130,7 +130,7 @@ func TestLongPacketsPassWhole(t *testing.T) {
 	})
 }
 
-func TestABadPacketEndsTheConnectionWithAnError(t *testing.T) {
+func TestInvalidPacketEndsConnectionWithError(t *testing.T) {
 	t.Parallel()
 	full := strings.Repeat("a", mysqlwire.MaxPayload)
 	for _, tc := range []struct {
@@ -145,7 +145,7 @@ func TestABadPacketEndsTheConnectionWithAnError(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			l := loggedIn(t, classic)
 			l.user.sends(tc.sent)
-			if l.endsWith(tc.number, tc.says); l.server.takes() != "" {
+			if l.wantFinalError(tc.number, tc.says); l.server.received() != "" {
 				t.Errorf("%s: the database received part of the invalid packet, want nothing", tc.says)
 			}
 		})
@@ -157,35 +157,35 @@ func TestLongCommandsCountAgainstTheUsersMemory(t *testing.T) {
 		l := loggedIn(t, classic)
 		l.stream.Quota.Add(253 << 20)
 		for range 3 { // each command releases the memory that it reserved
-			l.passes(query(strings.Repeat("a", 1<<20)), ok)
+			l.wantForwarded(query(strings.Repeat("a", 1<<20)), ok)
 		}
 		l.user.sends(query(strings.Repeat("a", 2<<20)))
-		l.endsWith(1153, "too much of your data")
+		l.wantFinalError(1153, "too much of your data")
 	})
 }
 
-func TestTheDatabaseCannotAskForAFile(t *testing.T) {
+func TestDatabaseCannotRequestLocalFile(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l := loggedIn(t, classic)
 		l.user.sends(query("SELECT 1"))
 		l.server.sends(packets(1, "\xfb/etc/passwd"))
 		<-l.served
-		if got := l.user.takes(); strings.Contains(got, "passwd") || !strings.Contains(got, "asks for a file") {
+		if got := l.user.received(); strings.Contains(got, "passwd") || !strings.Contains(got, "asks for a file") {
 			t.Errorf("the user received %q, want an error instead of the file request", got)
 		}
 	})
 }
 
-func TestARunningStatementIsKilledWhenItsConnectionEnds(t *testing.T) {
+func TestRunningStatementIsKilledWhenConnectionEnds(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		end           func(*link)
+		end           func(*proxiedConn)
 		running, kill bool
 	}{
-		"access ends":            {func(l *link) { l.end(errors.New("revoked")) }, true, true},
-		"the user leaves":        {func(l *link) { l.user.conn.Close() }, true, true},
-		"the database closes it": {func(l *link) { l.server.conn.Close() }, true, false},
-		"nothing runs":           {func(l *link) { l.end(errors.New("revoked")) }, false, false},
+		"access ends":            {func(l *proxiedConn) { l.end(errors.New("revoked")) }, true, true},
+		"the user leaves":        {func(l *proxiedConn) { l.user.conn.Close() }, true, true},
+		"the database closes it": {func(l *proxiedConn) { l.server.conn.Close() }, true, false},
+		"nothing runs":           {func(l *proxiedConn) { l.end(errors.New("revoked")) }, false, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			l := loggedIn(t, classic)
@@ -200,11 +200,11 @@ func TestARunningStatementIsKilledWhenItsConnectionEnds(t *testing.T) {
 			if tc.kill {
 				other := <-l.dialed
 				other.sends(greeting(mysqlwire.NativePassword))
-				account := parseLogin(t, other.takes()).User
+				account := parseLogin(t, other.received()).User
 				other.sends(packets(2, ok))
-				other.takes()
+				other.received()
 				other.sends(identityRow(true, "9", "a", clientPort))
-				if got := other.takes(); got != query("KILL 4711") || account != "reader" {
+				if got := other.received(); got != query("KILL 4711") || account != "reader" {
 					t.Errorf("%s: the extra connection logged in as %s and sent %q, want reader and KILL 4711", name, account, got)
 				}
 				other.sends(packets(1, ok))
@@ -212,7 +212,7 @@ func TestARunningStatementIsKilledWhenItsConnectionEnds(t *testing.T) {
 
 			<-l.served
 			if l.Err() != nil {
-				l.endsWith(1053, "revoked")
+				l.wantFinalError(1053, "revoked")
 			}
 			events := strings.Join(l.recorded("result cancel", "error", "process"), " ")
 			if strings.Contains(events, "interrupted") != tc.running || strings.Contains(events, "4711") != tc.kill {
@@ -223,9 +223,9 @@ func TestARunningStatementIsKilledWhenItsConnectionEnds(t *testing.T) {
 	}
 }
 
-func TestAKillThatFailsIsRecorded(t *testing.T) {
+func TestFailedKillIsRecorded(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		l := running(t, &fakeServer{refusal: failure(1040, "Too many connections")})
+		l := withRunningQuery(t, &fakeServer{refusal: failure(1040, "Too many connections")})
 		l.end(errors.New("revoked"))
 		<-l.served
 		if got := l.recorded("not_cancelled", "message"); len(got) != 1 || !strings.Contains(got[0], "Too many") {
@@ -234,19 +234,19 @@ func TestAKillThatFailsIsRecorded(t *testing.T) {
 	})
 }
 
-func TestTheUserLearnsWhyTheDatabaseEndsAnIdleConnection(t *testing.T) {
+func TestServerIdleTimeoutErrorReachesUser(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l, why := loggedIn(t, classic), packets(0, failure(4031, "inactivity"))
 		time.Sleep(8 * time.Hour)
 		synctest.Wait()
 		l.server.sends(why)
-		if <-l.served; l.user.takes() != why {
+		if <-l.served; l.user.received() != why {
 			t.Error("the user did not receive the server's inactivity error")
 		}
 	})
 }
 
-func TestParametersAreContent(t *testing.T) {
+func TestParametersAreRecordedOnlyWithContent(t *testing.T) {
 	t.Parallel()
 	const values = "\x02" + "\x01" + "\xfd\x00\x06\x00\x01\x00\x08\x80\x0c\x00\x0b\x00\xfc\x00" + "\x06secret" + "\xff" +
 		"\xff\xff\xff\xff\xff\xff\xff\xff" + "\x07\xea\x07\x0c\x1c\x09\x05\x01" + "\x08\x01\x01\x00\x00\x00\x02\x03\x04"
@@ -257,9 +257,9 @@ func TestParametersAreContent(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			l := loggedIn(t, classic)
 			l.content = content
-			l.passes(packets(0, "\x16INSERT"), preparedAs(7)...)
-			l.passes(packets(0, "\x18"+firstID+"\x06\x00long"))
-			l.passes(packets(0, executes+values), failure(1062, "Duplicate entry 'secret'"))
+			l.wantForwarded(packets(0, "\x16INSERT"), preparedAs(7)...)
+			l.wantForwarded(packets(0, "\x18"+firstID+"\x06\x00long"))
+			l.wantForwarded(packets(0, executes+values), failure(1062, "Duplicate entry 'secret'"))
 
 			if got := strings.Join(l.recorded("parameters"), ""); content && got != want || !content && got != "" {
 				t.Errorf("with content = %t, recorded parameters = %q; want them only with content", content, got)
@@ -272,7 +272,7 @@ func TestParametersAreContent(t *testing.T) {
 	}
 }
 
-func TestPasswordsAreHiddenOnlyWhereNothingElseCanHide(t *testing.T) {
+func TestPasswordsAreMaskedInRecordedStatements(t *testing.T) {
 	t.Parallel()
 	for _, sql := range []string{ // <> marks the parts that must be masked
 		"CREATE USER 'a'@'%' IDENTIFIED BY <'x'>",
@@ -296,7 +296,7 @@ func TestPasswordsAreHiddenOnlyWhereNothingElseCanHide(t *testing.T) {
 			}
 
 			l := loggedIn(t, classic)
-			l.passes(query(sent), failure(1064, "near the text"))
+			l.wantForwarded(query(sent), failure(1064, "near the text"))
 
 			got := l.recorded("statement", "sql")[0]
 			if unquoted, err := strconv.Unquote(got); err == nil {
@@ -323,7 +323,7 @@ func FuzzConnection(f *testing.F) {
 			l.server.sends(fromServer)
 			l.server.conn.Close()
 
-			got, statements := []byte(l.server.takes()), 0
+			got, statements := []byte(l.server.received()), 0
 			for len(got) > 0 {
 				size, sequence := mysqlwire.Header(got)
 				if sequence != 0 || size == 0 || !strings.Contains(fromUser, string(got[:mysqlwire.HeaderSize+size])) {

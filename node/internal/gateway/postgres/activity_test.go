@@ -19,14 +19,14 @@ func (h *harness) logsInWithIdleTimeout() {
 
 func (h *harness) timesOutIn(d time.Duration) {
 	h.t.Helper()
-	passes(d - time.Second)
+	elapse(d - time.Second)
 	must.Do(h.t, h.Err())
 
-	passes(time.Second)
+	elapse(time.Second)
 	if h.Err() == nil {
 		h.t.Fatal("the idle connection is still open")
 	}
-	h.isTold("57P05", "15 minutes of inactivity")
+	h.wantFatalError("57P05", "15 minutes of inactivity")
 }
 
 func TestIdleTimeoutIgnoresKeepAlives(t *testing.T) {
@@ -36,7 +36,7 @@ func TestIdleTimeoutIgnoresKeepAlives(t *testing.T) {
 		h.logsInWithIdleTimeout()
 		h.user.sends(query("BEGIN"))
 		h.db.sends(complete("BEGIN"), msg('Z', "T"))
-		passes(idleTimeout - time.Minute)
+		elapse(idleTimeout - time.Minute)
 
 		for _, exchange := range [][2]string{
 			{query(""), empty},
@@ -81,7 +81,7 @@ func TestIdleTimeoutWaitsForStatements(t *testing.T) {
 
 			pause := time.Minute
 			for _, s := range steps {
-				passes(pause)
+				elapse(pause)
 				pause = time.Hour
 				h.db.sends(s.db)
 				h.user.sends(s.user)

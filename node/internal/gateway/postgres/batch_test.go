@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestABatchIsOneStatement(t *testing.T) {
+func TestBatchIsRecordedAsOneStatement(t *testing.T) {
 	t.Parallel()
 	named := func(name string) string { return bind("", name) + execute("") }
 	unnamed := func(sql string) string { return parse("", sql) + bind("", "") + msg('D', "P\x00") + execute("") }
@@ -61,14 +61,14 @@ func TestABatchIsOneStatement(t *testing.T) {
 		run(t, name, func(h *harness) {
 			h.content = c.content
 			h.logsIn().user.sends(c.user)
-			h.gets(h.db, c.user)
+			h.wantReceived(h.db, c.user)
 			h.db.sends(c.db)
-			h.hasRecorded(c.want...)
+			h.wantRecorded(c.want...)
 		})
 	}
 }
 
-func TestEachRowOfABatchIsOnDiskBeforeItRuns(t *testing.T) {
+func TestEachRowOfBatchIsRecordedBeforeItRuns(t *testing.T) {
 	t.Parallel()
 	run(t, "with few syncs", func(h *harness) {
 		const rows = 4000
@@ -86,9 +86,9 @@ func TestEachRowOfABatchIsOnDiskBeforeItRuns(t *testing.T) {
 
 		var passed, content string
 		for syncs := 1; passed != sent.String(); syncs++ {
-			h.gets(h.db)
+			h.wantReceived(h.db)
 			h.disk <- nil
-			passed += h.db.takes()
+			passed += h.db.received()
 			var counted int
 			content = ""
 			for _, e := range h.recorded() {
@@ -108,7 +108,7 @@ func TestEachRowOfABatchIsOnDiskBeforeItRuns(t *testing.T) {
 	})
 }
 
-func TestLongParametersAreNotHeld(t *testing.T) {
+func TestLongParametersAreStreamedNotBuffered(t *testing.T) {
 	t.Parallel()
 	value := strings.Repeat("x", 5<<20)
 	for name, message := range map[string]string{
@@ -119,16 +119,16 @@ func TestLongParametersAreNotHeld(t *testing.T) {
 			h.content = true
 			resume := h.logsIn().stallsDisk()
 			h.user.sends(message[:4<<20])
-			h.gets(h.db)
+			h.wantReceived(h.db)
 
 			resume()
-			passed := h.db.takes()
+			passed := h.db.received()
 			if len(passed) < 4<<20-64<<10 {
 				h.t.Errorf("%d bytes were forwarded, want nearly all of the 4 MiB sent so far", len(passed))
 			}
 
 			h.user.sends(message[4<<20:])
-			h.gets(h.db, message[len(passed):])
+			h.wantReceived(h.db, message[len(passed):])
 			e := h.recorded()
 			if len(e) != 10 || !strings.HasPrefix(string(e[1].Content), `$1 = "xxx`) || e[9].Detail["event"] != "cut" {
 				h.t.Errorf("got %d events, want 10, with the start of the parameter and a final cut event", len(e))
@@ -140,7 +140,7 @@ func TestLongParametersAreNotHeld(t *testing.T) {
 			h.user.sends(message, syncs, query("next"))
 			h.cancels(key)
 			resume()
-			if got := h.db.takes(); len(got) > 200 || !strings.HasSuffix(got, syncs+query("next")) {
+			if got := h.db.received(); len(got) > 200 || !strings.HasSuffix(got, syncs+query("next")) {
 				h.t.Errorf("the database received %.200q, want the long message dropped and the next query forwarded", got)
 			}
 		})
@@ -148,7 +148,7 @@ func TestLongParametersAreNotHeld(t *testing.T) {
 
 	run(t, "a name does not hide beyond what is held", func(h *harness) {
 		h.logsIn().user.sends(bind(value, "s"))
-		h.isTold("08P01", "malformed")
-		h.gets(h.db)
+		h.wantFatalError("08P01", "malformed")
+		h.wantReceived(h.db)
 	})
 }

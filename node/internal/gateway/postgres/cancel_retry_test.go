@@ -14,7 +14,7 @@ import (
 )
 
 // wantCancelEvents checks the recorded events about cancel requests.
-func (h *harness) hasOutcome(want ...string) {
+func (h *harness) wantCancelEvents(want ...string) {
 	h.t.Helper()
 	var got []string
 	for _, e := range h.recorded() {
@@ -38,7 +38,7 @@ func TestCancelDelivery(t *testing.T) {
 		h.dials.Store(1)
 		h.logsIn().user.sends(query("a"))
 	}
-	hasResent := func(h *harness, want int32) {
+	wantResent := func(h *harness, want int32) {
 		h.t.Helper()
 		if got := h.resent.Load(); got != want {
 			h.t.Errorf("the cancel request was repeated %d times, want %d", got, want)
@@ -49,43 +49,43 @@ func TestCancelDelivery(t *testing.T) {
 		running(h)
 		other := newHarness(h.t)
 		other.gateway, other.stream.Server = h.gateway, otherAddress{other.stream.Server}
-		other.serve().user.sends(first(cancelCode, key))
-		other.gets(other.db)
-		hasResent(h, 1)
-		other.hasOutcome("cancel_request 7")
+		other.serve().user.sends(firstMessage(cancelCode, key))
+		other.wantReceived(other.db)
+		wantResent(h, 1)
+		other.wantCancelEvents("cancel_request 7")
 	})
 
 	run(t, "is not repeated if it works", func(h *harness) {
 		running(h)
 		h.cancels(key)
 		h.db.sends(isCancelled, ready)
-		h.hasOutcome("cancel 7")
-		hasResent(h, 0)
+		h.wantCancelEvents("cancel 7")
+		wantResent(h, 0)
 	})
 
 	run(t, "is repeated until it works", func(h *harness) {
 		running(h)
 		h.cancels(key)
-		passes(600 * time.Millisecond)
+		elapse(600 * time.Millisecond)
 		h.db.sends(isCancelled, ready)
 		h.user.sends(query("b"))
-		h.hasOutcome("cancel 7")
-		hasResent(h, 2)
-		h.gets(h.user, isCancelled, ready)
+		h.wantCancelEvents("cancel 7")
+		wantResent(h, 2)
+		h.wantReceived(h.user, isCancelled, ready)
 	})
 
 	run(t, "comes too late", func(h *harness) {
 		running(h)
 		h.cancels(key)
 		h.db.sends(complete("INSERT 0 1"), ready)
-		h.hasOutcome("not_cancelled 7")
+		h.wantCancelEvents("not_cancelled 7")
 	})
 
 	run(t, "is not confirmed by a timeout", func(h *harness) {
 		running(h)
 		h.cancels(key)
 		h.db.sends(failure("57014", "canceling statement due to statement timeout"), ready)
-		h.hasOutcome("not_cancelled 7")
+		h.wantCancelEvents("not_cancelled 7")
 	})
 
 	run(t, "holds the next statement while it is repeated", func(h *harness) {
@@ -93,29 +93,29 @@ func TestCancelDelivery(t *testing.T) {
 		h.stream.Dial = func(context.Context) (net.Conn, error) { return conn, nil }
 		running(h)
 		h.cancels(key)
-		passes(600 * time.Millisecond)
-		h.gets(repeated, first(cancelCode, key))
+		elapse(600 * time.Millisecond)
+		h.wantReceived(repeated, firstMessage(cancelCode, key))
 
-		h.db.takes()
+		h.db.received()
 		h.db.sends(complete("INSERT 0 1"), ready)
 		h.user.sends(query("b"))
-		h.gets(h.db)
+		h.wantReceived(h.db)
 		repeated.conn.Close()
-		h.gets(h.db, query("b"))
+		h.wantReceived(h.db, query("b"))
 	})
 
 	run(t, "tells the user if it never works", func(h *harness) {
 		running(h)
 		h.cancels(key)
-		passes(time.Minute)
-		hasResent(h, 22)
-		if got := h.user.takes(); !strings.HasPrefix(got, "N") || !strings.Contains(got, "still running") {
+		elapse(time.Minute)
+		wantResent(h, 22)
+		if got := h.user.received(); !strings.HasPrefix(got, "N") || !strings.Contains(got, "still running") {
 			h.t.Errorf("the user received %q, want a notice that the statement is still running", got)
 		}
 
 		h.db.sends(complete("INSERT 0 1"), ready)
-		h.gets(h.user, complete("INSERT 0 1"), ready)
-		h.hasOutcome("not_cancelled 7")
+		h.wantReceived(h.user, complete("INSERT 0 1"), ready)
+		h.wantCancelEvents("not_cancelled 7")
 	})
 
 	run(t, "puts no notice into a long row", func(h *harness) {
@@ -123,9 +123,9 @@ func TestCancelDelivery(t *testing.T) {
 		running(h)
 		h.db.sends(long[:50_000])
 		h.cancels(key)
-		passes(time.Minute)
+		elapse(time.Minute)
 		h.db.sends(long[50_000:], ready)
-		h.gets(h.user, long, ready)
+		h.wantReceived(h.user, long, ready)
 	})
 }
 
@@ -174,7 +174,7 @@ func TestServerDisconnectAddsNoError(t *testing.T) {
 			if err := <-h.served; err == nil {
 				h.t.Error("Serve returned nil, want an error as the reason for the audit log")
 			}
-			h.gets(h.user, c.lastWords)
+			h.wantReceived(h.user, c.lastWords)
 		})
 	}
 }

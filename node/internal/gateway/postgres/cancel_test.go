@@ -29,8 +29,8 @@ func (h *harness) beginsCancel(key string) *harness {
 	other := newHarness(h.t)
 	other.gateway = h.gateway
 	other.wait.Store(h.wait.Load())
-	other.serve().user.sends(first(cancelCode, key))
-	other.gets(other.db, first(cancelCode, key))
+	other.serve().user.sends(firstMessage(cancelCode, key))
+	other.wantReceived(other.db, firstMessage(cancelCode, key))
 	return other
 }
 
@@ -51,7 +51,7 @@ func (h *harness) stallsDisk() (resume func()) {
 	}
 }
 
-func TestACancelReachesWhatIsHeld(t *testing.T) {
+func TestCancelFailsStatementsHeldInGateway(t *testing.T) {
 	t.Parallel()
 	row := bind("", "s") + execute("")
 	next := query("next")
@@ -76,7 +76,7 @@ func TestACancelReachesWhatIsHeld(t *testing.T) {
 			if c.passed != "" {
 				h.user.sends(c.passed)
 			}
-			h.gets(h.db, c.passed)
+			h.wantReceived(h.db, c.passed)
 
 			resume := h.stallsDisk()
 			h.user.sends(c.held)
@@ -85,12 +85,12 @@ func TestACancelReachesWhatIsHeld(t *testing.T) {
 			h.cancels(key)
 			h.user.sends(c.later, next)
 			resume()
-			h.gets(h.db, c.want, next)
+			h.wantReceived(h.db, c.want, next)
 		})
 	}
 }
 
-func TestACancelledStatement(t *testing.T) {
+func TestCancelOfHeldStatement(t *testing.T) {
 	t.Parallel()
 	held := func(h *harness, messages ...string) (resume func()) {
 		resume = h.logsIn().stallsDisk()
@@ -103,11 +103,11 @@ func TestACancelledStatement(t *testing.T) {
 		h.cancels(key)
 		resume()
 		h.db.sends(syntaxError, ready)
-		h.gets(h.user, isCancelled, ready)
+		h.wantReceived(h.user, isCancelled, ready)
 		h.user.sends(query("c"))
 		h.db.sends(syntaxError, ready)
-		h.gets(h.user, syntaxError, ready)
-		h.hasRecorded("statement 1, sql=a", "prepare 2, sql=b",
+		h.wantReceived(h.user, syntaxError, ready)
+		h.wantRecorded("statement 1, sql=a", "prepare 2, sql=b",
 			"result 1, error=57014, message=canceling statement due to user request, rows=0, sql=a",
 			"result 2, error=skipped, rows=0, sql=b", "statement 3, sql=c",
 			"result 3, error=42601, message=syntax error, rows=0, sql=c")
@@ -116,32 +116,32 @@ func TestACancelledStatement(t *testing.T) {
 	run(t, "does not wait for the budget, and has no record then", func(h *harness) {
 		h.logsIn().wait.Store(int64(time.Minute))
 		h.user.sends(query("a"))
-		h.gets(h.db)
+		h.wantReceived(h.db)
 		h.cancels(key)
-		h.gets(h.db, failingQuery)
+		h.wantReceived(h.db, failingQuery)
 		h.db.sends(syntaxError, ready)
-		h.gets(h.user, isCancelled, ready)
+		h.wantReceived(h.user, isCancelled, ready)
 		h.user.sends(query("b"))
-		passes(time.Minute)
-		h.gets(h.db, query("b"))
-		h.hasRecorded("statement 2, sql=b")
+		elapse(time.Minute)
+		h.wantReceived(h.db, query("b"))
+		h.wantRecorded("statement 2, sql=b")
 	})
 
 	run(t, "may be one whose user has left while it waits for the budget", func(h *harness) {
 		h.logsIn().wait.Store(int64(time.Minute))
 		h.user.sends(query("a"))
 		h.user.conn.Close()
-		passes(time.Hour)
-		h.gets(h.db)
+		elapse(time.Hour)
+		h.wantReceived(h.db)
 	})
 
 	run(t, "fails only after the database has the cancel request", func(h *harness) {
 		resume := held(h, query("a"))
 		other := h.beginsCancel(key)
 		resume()
-		h.gets(h.db)
+		h.wantReceived(h.db)
 		other.db.conn.Close()
-		h.gets(h.db, failingQuery)
+		h.wantReceived(h.db, failingQuery)
 	})
 
 	run(t, "needs its own key", func(h *harness) {
@@ -151,7 +151,7 @@ func TestACancelledStatement(t *testing.T) {
 			h.t.Error("Cancel accepted the key for another route, want false")
 		}
 		resume()
-		h.gets(h.db, query("a"))
+		h.wantReceived(h.db, query("a"))
 	})
 
 	run(t, "is found by another node", func(h *harness) {
@@ -160,26 +160,26 @@ func TestACancelledStatement(t *testing.T) {
 		other.gateway = &postgres.Gateway{AskOthers: func(_ context.Context, route string, key []byte) bool {
 			return h.gateway.Cancel(route, key)
 		}}
-		other.serve().user.sends(first(cancelCode, key))
-		h.gets(h.second, first(cancelCode, key))
-		h.second.conn.Close()
+		other.serve().user.sends(firstMessage(cancelCode, key))
+		h.wantReceived(h.cancelConn, firstMessage(cancelCode, key))
+		h.cancelConn.conn.Close()
 		resume()
-		h.gets(h.db, failingQuery)
-		other.gets(other.db)
-		other.hasRecorded("cancel_request, process=7", "end")
+		h.wantReceived(h.db, failingQuery)
+		other.wantReceived(other.db)
+		other.wantRecorded("cancel_request, process=7", "end")
 	})
 
 	run(t, "is forgotten with its connection", func(h *harness) {
 		h.logsIn().user.sends(msg('X', ""))
 		<-h.served
 		h.gateway.Cancel("", []byte(key))
-		h.gets(h.second)
+		h.wantReceived(h.cancelConn)
 	})
 }
 
 // In these cases the database reads slowly. It ignores a cancel request until it has received the whole
 // message.
-func TestACancelReachesWhatIsBeingSent(t *testing.T) {
+func TestCancelFailsMessageThatIsBeingSent(t *testing.T) {
 	t.Parallel()
 	long := strings.Repeat("x", 50_000)
 	cancelsWhileSending := func(h *harness, messages ...string) {
@@ -193,20 +193,20 @@ func TestACancelReachesWhatIsBeingSent(t *testing.T) {
 
 	run(t, "a Query", func(h *harness) {
 		cancelsWhileSending(h, query(long))
-		h.gets(h.db, msg('Q', long+" "))
+		h.wantReceived(h.db, msg('Q', long+" "))
 		h.db.sends(syntaxError, ready)
-		h.gets(h.user, isCancelled, ready)
+		h.wantReceived(h.user, isCancelled, ready)
 	})
 
 	run(t, "a Bind", func(h *harness) {
 		cancelsWhileSending(h, bind("", "", long), execute(""), syncs)
-		h.gets(h.db, bind("", "", long), failingParse, syncs)
+		h.wantReceived(h.db, bind("", "", long), failingParse, syncs)
 	})
 
 	run(t, "a FunctionCall", func(h *harness) {
 		message := msg('F', u32(955)+"\x00\x00\x00\x01"+u32(len(long))+long+"\x00\x00")
 		cancelsWhileSending(h, message)
-		h.gets(h.db, message[:len(message)-1])
-		h.isTold("57014", "canceling statement")
+		h.wantReceived(h.db, message[:len(message)-1])
+		h.wantFatalError("57014", "canceling statement")
 	})
 }

@@ -40,14 +40,14 @@ func TestEndReportsWhetherStatementStopped(t *testing.T) {
 
 			h.end(errors.New("revoked"))
 			h.interrupt()
-			h.gets(h.second, first(cancelCode, key))
-			h.user.takes()
-			h.second.conn.Close()
-			passes(300 * time.Millisecond)
+			h.wantReceived(h.cancelConn, firstMessage(cancelCode, key))
+			h.user.received()
+			h.cancelConn.conn.Close()
+			elapse(300 * time.Millisecond)
 			h.db.sends(c.after)
 			<-h.served
 
-			h.gets(h.user)
+			h.wantReceived(h.user)
 			var got string
 			for _, e := range h.recorded() {
 				if e.Detail["event"] == "not_cancelled" {
@@ -68,10 +68,10 @@ func TestPipelineAtDatabaseIsResetBeforeCancel(t *testing.T) {
 		server := &resettable{Conn: h.stream.Server}
 		h.stream.Server = server
 		h.logsIn().user.sends(query("a"), query("b"))
-		h.gets(h.db, query("a"), query("b"))
+		h.wantReceived(h.db, query("a"), query("b"))
 
 		h.end(errors.New("revoked"))
-		h.gets(h.second, first(cancelCode, key))
+		h.wantReceived(h.cancelConn, firstMessage(cancelCode, key))
 		if !server.wasReset.Load() {
 			h.t.Error("the database connection was not reset, so the database could run the next pipelined statement")
 		}
@@ -83,19 +83,19 @@ func TestPoolerGetsOneSyncPointAtATime(t *testing.T) {
 	batch := parse("", "b") + bind("", "") + execute("") + bind("", "") + execute("") + syncs
 	run(t, "a pipeline continues after each answer", func(h *harness) {
 		h.logsInWithKey(poolerKey).user.sends(query("a"), batch, query("c"))
-		h.gets(h.db, query("a"))
+		h.wantReceived(h.db, query("a"))
 		h.db.sends(complete("SELECT 0"), ready)
-		h.gets(h.db, batch)
+		h.wantReceived(h.db, batch)
 		h.db.sends(syntaxError, ready)
-		h.gets(h.db, query("c"))
+		h.wantReceived(h.db, query("c"))
 	})
 
 	run(t, "COPY is not held back", func(h *harness) {
 		copies := parse("", "a") + bind("", "") + execute("") + syncs + msg('d', "1") + copyDone + syncs
 		h.logsInWithKey(poolerKey).user.sends(copies, query("b"))
-		h.gets(h.db, copies)
+		h.wantReceived(h.db, copies)
 		h.db.sends(parsed, bound, copyIn, complete("COPY 1"), ready)
-		h.gets(h.db, query("b"))
+		h.wantReceived(h.db, query("b"))
 	})
 
 	run(t, "a later key may look like a process ID", func(h *harness) {
@@ -104,13 +104,13 @@ func TestPoolerGetsOneSyncPointAtATime(t *testing.T) {
 		other.logsInWithKey(poolerKey)
 
 		h.logsIn().user.sends(query("a"), query("b"))
-		h.gets(h.db, query("a"))
+		h.wantReceived(h.db, query("a"))
 	})
 
 	run(t, "Terminate does not overtake the cancel request", func(h *harness) {
 		h.logsInWithKey(poolerKey).user.sends(query("a"), msg('X', ""))
-		h.gets(h.second, first(cancelCode, poolerKey))
-		h.gets(h.db, query("a"))
+		h.wantReceived(h.cancelConn, firstMessage(cancelCode, poolerKey))
+		h.wantReceived(h.db, query("a"))
 	})
 
 	for name, end := range map[string]func(*harness){
@@ -121,12 +121,12 @@ func TestPoolerGetsOneSyncPointAtATime(t *testing.T) {
 		run(t, name, func(h *harness) {
 			h.logsInWithKey(poolerKey).user.sends(query("a"), query("b"))
 			end(h)
-			h.gets(h.second, first(cancelCode, poolerKey))
-			h.second.conn.Close()
+			h.wantReceived(h.cancelConn, firstMessage(cancelCode, poolerKey))
+			h.cancelConn.conn.Close()
 			h.db.sends(isCancelled, ready)
 
-			h.gets(h.db, query("a"))
-			h.hasRecorded("statement 1, sql=a", "statement 2, sql=b", "result 2, error=skipped, rows=0, sql=b",
+			h.wantReceived(h.db, query("a"))
+			h.wantRecorded("statement 1, sql=a", "statement 2, sql=b", "result 2, error=skipped, rows=0, sql=b",
 				"result 1, error=interrupted, rows=0, sql=a", "end")
 		})
 	}

@@ -33,10 +33,10 @@ func u32(n int) string { return string(binary.BigEndian.AppendUint32(nil, uint32
 
 func msg(kind byte, body string) string { return string(kind) + u32(4+len(body)) + body }
 
-func first(code int, body string) string { return u32(8+len(body)) + u32(code) + body }
+func firstMessage(code int, body string) string { return u32(8+len(body)) + u32(code) + body }
 
 func startup(minor int, settings ...string) string {
-	return first(3<<16|minor, strings.Join(settings, "\x00")+"\x00\x00")
+	return firstMessage(3<<16|minor, strings.Join(settings, "\x00")+"\x00\x00")
 }
 
 func query(sql string) string       { return msg('Q', sql+"\x00") }
@@ -104,7 +104,7 @@ func (p *peer) sends(messages ...string) {
 }
 
 // received returns the bytes that have arrived since the last call.
-func (p *peer) takes() string {
+func (p *peer) received() string {
 	synctest.Wait()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -113,20 +113,20 @@ func (p *peer) takes() string {
 
 // harness is a gateway connection under test, and also acts as its permit. It runs in a synctest bubble.
 type harness struct {
-	t         *testing.T
-	gateway   *postgres.Gateway
-	stream    gateway.Stream
-	interrupt func() // set after the login
-	user, db  *peer
-	second    *peer // the database's end of the connection for the first cancel request
-	ctx       context.Context
-	end       context.CancelCauseFunc
-	content   bool
-	disk      chan error   // if not nil, each call of Record waits for a value from it
-	wait      atomic.Int64 // the delay that Spend returns
-	served    chan error
-	dials     atomic.Int32
-	resent    atomic.Int32 // cancel requests with the key, after the first one on cancelConn
+	t          *testing.T
+	gateway    *postgres.Gateway
+	stream     gateway.Stream
+	interrupt  func() // set after the login
+	user, db   *peer
+	cancelConn *peer // the database's end of the connection for the first cancel request
+	ctx        context.Context
+	end        context.CancelCauseFunc
+	content    bool
+	disk       chan error   // if not nil, each call of Record waits for a value from it
+	wait       atomic.Int64 // the delay that Spend returns
+	served     chan error
+	dials      atomic.Int32
+	resent     atomic.Int32 // cancel requests with the key, after the first one on cancelConn
 
 	mu     sync.Mutex
 	events []gate.Event
@@ -185,7 +185,7 @@ func newHarness(t *testing.T) *harness {
 	var second net.Conn
 	h.user, h.stream.Client = newPeer()
 	h.db, h.stream.Server = newPeer()
-	h.second, second = newPeer()
+	h.cancelConn, second = newPeer()
 	h.stream.Dial = func(ctx context.Context) (net.Conn, error) {
 		if h.dials.Add(1) == 1 {
 			return second, ctx.Err()
@@ -194,10 +194,10 @@ func newHarness(t *testing.T) *harness {
 	}
 
 	t.Cleanup(func() {
-		for _, p := range []*peer{h.user, h.db, h.second} {
+		for _, p := range []*peer{h.user, h.db, h.cancelConn} {
 			p.conn.Close()
 		}
-		passes(time.Hour) // the gateway may still be waiting for its budget
+		elapse(time.Hour) // the gateway may still be waiting for its budget
 	})
 	return h
 }
@@ -208,7 +208,7 @@ func (h *harness) dialAgain() net.Conn {
 	near, far := net.Pipe()
 	go func() {
 		defer far.Close()
-		want := first(cancelCode, key)
+		want := firstMessage(cancelCode, key)
 		got := make([]byte, len(want))
 		if _, err := io.ReadFull(far, got); err == nil && string(got) == want {
 			h.resent.Add(1)
@@ -228,25 +228,25 @@ func (h *harness) logsIn() *harness { return h.logsInWithKey(key) }
 func (h *harness) logsInWithKey(key string) *harness {
 	h.serve().user.sends(startup(0, "user", "reader"))
 	h.db.sends(loggedIn, msg('K', key), ready)
-	h.user.takes()
-	h.db.takes()
+	h.user.received()
+	h.db.received()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.events, h.syncs = nil, 0
 	return h
 }
 
-func (h *harness) gets(p *peer, messages ...string) {
+func (h *harness) wantReceived(p *peer, messages ...string) {
 	h.t.Helper()
-	if got, want := p.takes(), strings.Join(messages, ""); got != want {
+	if got, want := p.received(), strings.Join(messages, ""); got != want {
 		h.t.Errorf("the peer received %.300q, want %.300q", got, want)
 	}
 }
 
 // wantFatalError checks the FATAL error that the user receives when the connection ends.
-func (h *harness) isTold(code, text string) {
+func (h *harness) wantFatalError(code, text string) {
 	h.t.Helper()
-	got := h.user.takes()
+	got := h.user.received()
 	if !strings.Contains(got, "FATAL\x00C"+code+"\x00") || !strings.Contains(got, text) {
 		h.t.Errorf("the user received %q, want FATAL error %s with %q", got, code, text)
 	}
@@ -257,14 +257,14 @@ func (h *harness) isTold(code, text string) {
 
 // recorded waits until all delayed results have been recorded, and returns the events.
 func (h *harness) recorded() []gate.Event {
-	passes(2 * time.Second)
+	elapse(2 * time.Second)
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return slices.Clone(h.events)
 }
 
 // wantRecorded checks the recorded events, ignoring their durations.
-func (h *harness) hasRecorded(want ...string) {
+func (h *harness) wantRecorded(want ...string) {
 	h.t.Helper()
 	var got []string
 	for _, e := range h.recorded() {
@@ -290,7 +290,7 @@ func run(t *testing.T, name string, test func(*harness)) {
 }
 
 // elapse advances the fake clock of the synctest bubble, and waits until all goroutines are blocked.
-func passes(d time.Duration) {
+func elapse(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 }

@@ -11,10 +11,10 @@ func TestMaskedStatements(t *testing.T) {
 
 	run(t, "a query", func(h *harness) {
 		h.logsIn().user.sends(query(sql))
-		h.gets(h.db, query(sql))
+		h.wantReceived(h.db, query(sql))
 		h.db.sends(failure("42601", `syntax error at or near "$$secret$$"`), ready)
 
-		h.hasRecorded("statement 1, masked=true, "+masked, "full_text 1"+sql,
+		h.wantRecorded("statement 1, masked=true, "+masked, "full_text 1"+sql,
 			"result 1, error=42601, masked=true, rows=0, "+masked)
 	})
 
@@ -25,7 +25,7 @@ func TestMaskedStatements(t *testing.T) {
 		h.user.sends(bind("", "p"), execute(""), syncs)
 		h.db.sends(bound, failure("22023", "secret is too short"), ready)
 
-		h.hasRecorded("statement 1, masked=true, name=p, "+masked, "full_text 1"+sql, "parameters 1$1 = \"a\"\n",
+		h.wantRecorded("statement 1, masked=true, name=p, "+masked, "full_text 1"+sql, "parameters 1$1 = \"a\"\n",
 			"result 1, command=DO, masked=true, rows=0, "+masked,
 			"statement 2, masked=true, name=p, prepared_by=1, "+masked,
 			"result 2, error=22023, masked=true, rows=0, "+masked)

@@ -17,44 +17,44 @@ import (
 func TestLogin(t *testing.T) {
 	t.Parallel()
 	run(t, "the database gets the password, and the user does not", func(h *harness) {
-		h.serve().user.sends(first(tlsCode, ""))
-		h.gets(h.user, "N")
+		h.serve().user.sends(firstMessage(tlsCode, ""))
+		h.wantReceived(h.user, "N")
 		h.user.sends(startup(0, "user", "owner", "user", "reader", "application_name", "psql", "options", "-c role=x"))
-		sent := h.db.takes()
+		sent := h.db.received()
 		for _, want := range []string{"user\x00reader\x00", "ana@example.com psql\x00", "options\x00-c role=x\x00"} {
 			if !strings.Contains(sent, want) || strings.Contains(sent, "owner") {
 				h.t.Errorf("the database received %q, want it to contain %q and not the role owner", sent, want)
 			}
 		}
 
-		h.hasRecorded(`connect, settings=application_name=psql options="-c role=x" user=reader`)
+		h.wantRecorded(`connect, settings=application_name=psql options="-c role=x" user=reader`)
 		h.db.sends(msg('R', u32(3)))
-		h.gets(h.db, msg('p', "value of its-secret\x00"))
+		h.wantReceived(h.db, msg('p', "value of its-secret\x00"))
 
 		greeting := loggedIn + msg('S', "a\x00b\x00") + msg('K', key) + ready + msg('A', "early")
 		h.db.sends(greeting)
-		h.gets(h.user, greeting)
-		h.hasRecorded(`connect, settings=application_name=psql options="-c role=x" user=reader`, "logged_in, process=7")
+		h.wantReceived(h.user, greeting)
+		h.wantRecorded(`connect, settings=application_name=psql options="-c role=x" user=reader`, "logged_in, process=7")
 	})
 
 	run(t, "policy refuses the role", func(h *harness) {
 		h.serve().user.sends(startup(0, "user", "owner"))
-		h.isTold("28000", "denied by policy")
-		h.gets(h.db)
+		h.wantFatalError("28000", "denied by policy")
+		h.wantReceived(h.db)
 	})
 
 	run(t, "the database refuses", func(h *harness) {
 		h.serve().user.sends(startup(0, "user", "reader"))
 		h.db.sends(msg('E', "SFATAL\x00C3D000\x00Mno such database\x00\x00"))
-		h.isTold("3D000", "no such database")
+		h.wantFatalError("3D000", "no such database")
 	})
 
 	run(t, "the database has no TLS", func(h *harness) {
 		h.stream.TLS = &tls.Config{ServerName: "db"}
 		h.serve().user.sends(startup(0, "user", "reader"))
 		h.db.sends("N")
-		h.isTold("08006", "does not offer TLS")
-		h.gets(h.db, first(tlsCode, ""))
+		h.wantFatalError("08006", "does not offer TLS")
+		h.wantReceived(h.db, firstMessage(tlsCode, ""))
 	})
 
 	run(t, "a user who says nothing", func(h *harness) {
@@ -62,13 +62,13 @@ func TestLogin(t *testing.T) {
 	})
 
 	run(t, "a user cancels", func(h *harness) {
-		h.serve().user.sends(first(cancelCode, key))
-		h.gets(h.db, first(cancelCode, key))
-		h.hasRecorded("cancel_request, process=7")
+		h.serve().user.sends(firstMessage(cancelCode, key))
+		h.wantReceived(h.db, firstMessage(cancelCode, key))
+		h.wantRecorded("cancel_request, process=7")
 	})
 }
 
-func TestEnvironmentOfTheNodeIsIgnored(t *testing.T) {
+func TestPGEnvironmentVariablesAreIgnored(t *testing.T) {
 	for name, value := range map[string]string{"PGOPTIONS": "-c x=y", "PGDATABASE": "other", "PGSSLMODE": "verify-full",
 		"PGSSLROOTCERT": "/absent", "PGTARGETSESSIONATTRS": "standby", "PGMINPROTOCOLVERSION": "3.2",
 		"PGCHANNELBINDING": "require", "PGREQUIREAUTH": "md5", "PGHOST": "a.invalid,b.invalid", "PGTZ": "UTC"} {
@@ -78,15 +78,15 @@ func TestEnvironmentOfTheNodeIsIgnored(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newHarness(t).serve()
 		h.user.sends(startup(0, "user", "reader"))
-		if got := h.db.takes(); len(got) != len(startup(0, "user", "reader", "application_name", "ana@example.com")) {
+		if got := h.db.received(); len(got) != len(startup(0, "user", "reader", "application_name", "ana@example.com")) {
 			t.Errorf("the database received %q, want only user and application_name in the startup message", got)
 		}
 		h.db.sends(loggedIn, ready)
-		h.gets(h.user, loggedIn, ready)
+		h.wantReceived(h.user, loggedIn, ready)
 	})
 }
 
-func TestProtocolVersions(t *testing.T) {
+func TestProtocolVersionNegotiation(t *testing.T) {
 	t.Parallel()
 	negotiate := func(minor int) string { return msg('v', u32(3<<16|minor)+u32(0)) }
 	for name, c := range map[string]struct {
@@ -101,16 +101,16 @@ func TestProtocolVersions(t *testing.T) {
 	} {
 		run(t, name, func(h *harness) {
 			h.serve().user.sends(startup(c.user, append(c.option, "user", "reader")...))
-			if got := h.db.takes(); got[4:8] != u32(3<<16|c.asked) || strings.Contains(got, "_pq_") {
+			if got := h.db.received(); got[4:8] != u32(3<<16|c.asked) || strings.Contains(got, "_pq_") {
 				h.t.Errorf("the database received %q, want minor version %v and no _pq_ option", got, c.asked)
 			}
 			h.db.sends(c.answer, loggedIn, msg('K', key), ready)
-			h.gets(h.user, c.told, loggedIn, msg('K', key), ready)
+			h.wantReceived(h.user, c.told, loggedIn, msg('K', key), ready)
 		})
 	}
 }
 
-func TestNothingRunsBeforeItsRecord(t *testing.T) {
+func TestMessageIsForwardedOnlyAfterItIsRecorded(t *testing.T) {
 	t.Parallel()
 	for name, message := range map[string]string{
 		"Query": query("DELETE FROM t"), "Parse": parse("", "SELECT 1") + syncs, "Bind": bind("", "a") + syncs,
@@ -122,14 +122,14 @@ func TestNothingRunsBeforeItsRecord(t *testing.T) {
 				defer close(h.disk)
 
 				h.user.sends(message)
-				h.gets(h.db)
+				h.wantReceived(h.db)
 				if h.disk <- err; err == nil {
-					h.gets(h.db, message)
+					h.wantReceived(h.db, message)
 					return
 				}
 
-				h.gets(h.db)
-				if got := h.user.takes(); !strings.Contains(got, "could not be recorded") {
+				h.wantReceived(h.db)
+				if got := h.user.received(); !strings.Contains(got, "could not be recorded") {
 					h.t.Errorf("the user received %q, want an error that the statement could not be recorded", got)
 				}
 			})
@@ -137,7 +137,7 @@ func TestNothingRunsBeforeItsRecord(t *testing.T) {
 	}
 }
 
-func TestAStatementHasOneSync(t *testing.T) {
+func TestEachStatementCausesOneAuditSync(t *testing.T) {
 	t.Parallel()
 	run(t, "however it arrives", func(h *harness) {
 		h.logsIn()
@@ -155,12 +155,12 @@ func TestAStatementHasOneSync(t *testing.T) {
 	})
 }
 
-func TestDuration(t *testing.T) {
+func TestPipelinedStatementDurationExcludesWaitingTime(t *testing.T) {
 	t.Parallel()
 	run(t, "begins when the statement before has ended", func(h *harness) {
 		h.logsIn().user.sends(query("a"), query("b"))
 		for _, took := range []time.Duration{300 * time.Millisecond, 20 * time.Millisecond} {
-			passes(took)
+			elapse(took)
 			h.db.sends(complete("DO"), ready)
 		}
 		if e := h.recorded(); e[2].Detail["duration_ms"] != "300.000" || e[3].Detail["duration_ms"] != "20.000" {
@@ -185,23 +185,23 @@ func (r *resettable) Close() error {
 	return r.Conn.Close()
 }
 
-func TestTheEndCancels(t *testing.T) {
+func TestEndingConnectionCancelsRunningStatement(t *testing.T) {
 	t.Parallel()
 	running := func(h *harness) {
 		h.stream.Server = &resettable{Conn: h.stream.Server}
 		h.logsIn().user.sends(query("SELECT pg_sleep(1000)"))
 		h.db.sends(row, row[:3])
-		h.gets(h.user, row)
+		h.wantReceived(h.user, row)
 	}
 
 	cancelled := func(h *harness) {
-		h.gets(h.second, first(cancelCode, key))
+		h.wantReceived(h.cancelConn, firstMessage(cancelCode, key))
 		if h.stream.Server.(*resettable).wasReset.Load() {
 			h.t.Error("the connection was reset before the cancel request, so a pooler would already have forgotten the key")
 		}
-		h.second.conn.Close()
+		h.cancelConn.conn.Close()
 		h.db.sends(row[3:], isCancelled, ready)
-		h.hasRecorded("statement 1, sql=SELECT pg_sleep(1000)",
+		h.wantRecorded("statement 1, sql=SELECT pg_sleep(1000)",
 			"result 1, error=interrupted, rows=0, sql=SELECT pg_sleep(1000)", "end")
 		if n := h.resent.Load(); n != 8 {
 			h.t.Errorf("the cancel request was repeated %d times, want 8 to reach the other servers behind a load balancer", n)
@@ -212,7 +212,7 @@ func TestTheEndCancels(t *testing.T) {
 		running(h)
 		h.end(errors.New("revoked"))
 		cancelled(h)
-		h.isTold("57P01", "refused: revoked")
+		h.wantFatalError("57P01", "refused: revoked")
 	})
 
 	run(t, "the user is lost", func(h *harness) {
@@ -236,8 +236,8 @@ func TestTheEndCancels(t *testing.T) {
 
 	run(t, "nothing runs", func(h *harness) {
 		h.logsIn().user.sends(msg('X', ""))
-		h.gets(h.db, msg('X', ""))
-		h.gets(h.second)
+		h.wantReceived(h.db, msg('X', ""))
+		h.wantReceived(h.cancelConn)
 		if err := <-h.served; err != nil {
 			h.t.Errorf("Serve after Terminate: got error %v, want nil", err)
 		}
@@ -246,22 +246,22 @@ func TestTheEndCancels(t *testing.T) {
 
 func TestBadMessagesEndTheConnection(t *testing.T) {
 	t.Parallel()
-	type told struct{ message, code, text string }
-	for name, c := range map[string]told{
+	type badMessage struct{ message, code, text string }
+	for name, c := range map[string]badMessage{
 		"too long":    {u32(10_001), "08P01", "invalid length"},
 		"HTTP":        {"GET / HTTP/1.1\r\n", "08P01", "invalid length"},
-		"version 2":   {first(2<<16, ""), "0A000", "protocol 2.0 is not supported"},
-		"no end":      {first(3<<16, "user\x00reader"), "08P01", "malformed"},
+		"version 2":   {firstMessage(2<<16, ""), "0A000", "protocol 2.0 is not supported"},
+		"no end":      {firstMessage(3<<16, "user\x00reader"), "08P01", "malformed"},
 		"replication": {startup(0, "user", "reader", "replication", "database"), "0A000", "replication"},
 	} {
 		run(t, "startup: "+name, func(h *harness) {
 			h.serve().user.sends(c.message)
-			h.isTold(c.code, c.text)
-			h.gets(h.db)
+			h.wantFatalError(c.code, c.text)
+			h.wantReceived(h.db)
 		})
 	}
 
-	for name, c := range map[string]told{
+	for name, c := range map[string]badMessage{
 		"too long":         {"Q" + u32(4<<20), "54000", "the limit is 4 MiB"},
 		"too short":        {"Q" + u32(3), "08P01", "type 'Q' is malformed"},
 		"negative":         {"d\xff\xff\xff\xff", "08P01", "type 'd' is malformed"},
@@ -271,8 +271,8 @@ func TestBadMessagesEndTheConnection(t *testing.T) {
 	} {
 		run(t, name, func(h *harness) {
 			h.logsIn().user.sends(c.message)
-			h.isTold(c.code, c.text)
-			h.gets(h.db)
+			h.wantFatalError(c.code, c.text)
+			h.wantReceived(h.db)
 		})
 	}
 }
@@ -281,9 +281,9 @@ func TestBadMessagesEndTheConnection(t *testing.T) {
 // each Query among them must have an audit record.
 func FuzzMessages(f *testing.F) {
 	f.Add(startup(2, "user", "reader"), query("SELECT 1"), row+complete("SELECT 1")+ready)
-	f.Add(first(tlsCode, "")+startup(0, "user", "reader"), parse("a", "ALTER ROLE a PASSWORD 'b'")+syncs+bind("", "a", "1")+
+	f.Add(firstMessage(tlsCode, "")+startup(0, "user", "reader"), parse("a", "ALTER ROLE a PASSWORD 'b'")+syncs+bind("", "a", "1")+
 		execute("")+syncs+msg('d', "1")+copyDone+syncs, parsed+ready+bound+copyIn+failure("22P02", "bad")+ready)
-	f.Add(first(cancelCode, key), msg('F', u32(1)+"\x00\x01\x00\x01\x00\x01\xff\xff\xff\xff\x00\x00"), msg('V', ""))
+	f.Add(firstMessage(cancelCode, key), msg('F', u32(1)+"\x00\x01\x00\x01\x00\x01\xff\xff\xff\xff\x00\x00"), msg('V', ""))
 
 	f.Fuzz(func(t *testing.T, begin, user, db string) {
 		synctest.Test(t, func(t *testing.T) { newHarness(t).serve().user.sends(begin) })
@@ -293,7 +293,7 @@ func FuzzMessages(f *testing.F) {
 			h.logsIn().user.sends(user)
 			h.db.sends(db)
 
-			passed, queries := h.db.takes(), 0
+			passed, queries := h.db.received(), 0
 			if !strings.HasPrefix(user, passed) {
 				t.Fatalf("the database received %q, want a prefix of the user's bytes", passed)
 			}

@@ -84,7 +84,7 @@ func (d *database) serve(conn net.Conn) {
 
 func challenge(salt string) string { return base64.StdEncoding.EncodeToString([]byte(salt)) + ",i=1" }
 
-func TestProbe(t *testing.T) {
+func TestProbeClassifiesLoginFailures(t *testing.T) {
 	t.Parallel()
 	works, wrong := loggedIn+ready, failure("28P01", "password authentication failed")
 	paused := probe.Hints{Refused: []string{challenge("old")}}
@@ -179,7 +179,7 @@ func verdict(err error) string {
 	return "locks: " + f.Cause
 }
 
-func TestAFailedLoginIsProbedUnlessTheUserHasCausedIt(t *testing.T) {
+func TestFailedLoginIsProbedUnlessUserCausedIt(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		answer, code, reads string
@@ -200,9 +200,9 @@ func TestAFailedLoginIsProbedUnlessTheUserHasCausedIt(t *testing.T) {
 			h.serve().user.sends(startup(0, "user", "reader"))
 			h.db.sends(msg('R', u32(3)))
 			h.db.sends(c.answer)
-			h.isTold(c.code, c.reads)
+			h.wantFatalError(c.code, c.reads)
 
-			passes(time.Minute)
+			elapse(time.Minute)
 			if (len(asked) > 0) != c.probed || c.probed && (<-asked).Account != "reader" {
 				h.t.Errorf("probes requested = %d, want a probe of the account reader: %t", len(asked), c.probed)
 			}

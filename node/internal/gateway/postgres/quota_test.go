@@ -19,41 +19,41 @@ func TestLongStatementsCountAgainstTheUsersLimit(t *testing.T) {
 		long := query(strings.Repeat("x", 600<<10))
 		for range 3 { // each statement's memory is released once the database has received it
 			h.user.sends(long)
-			h.gets(h.db, long)
+			h.wantReceived(h.db, long)
 			h.db.sends(complete("SELECT 0"), ready)
 		}
 
 		others.Add(2 << 20)
 		h.user.sends(query("select 1"))
-		h.gets(h.db, query("select 1"))
+		h.wantReceived(h.db, query("select 1"))
 		h.db.sends(complete("SELECT 1"), ready)
 
 		h.user.sends(long)
-		h.gets(h.db)
-		h.isTold("08006", "too much of your data")
+		h.wantReceived(h.db)
+		h.wantFatalError("08006", "too much of your data")
 	})
 }
 
 // holdsLessThan reports whether the connection under test holds fewer than the given number of bytes of the
 // user's quota. others must not hold any.
-func isFree(others *gate.Quota, bytes int) bool {
+func holdsLessThan(others *gate.Quota, bytes int) bool {
 	others.Add(128<<20 - bytes)
 	defer others.Add(bytes - 128<<20)
 	return !others.MustWait(1 << 20)
 }
 
-func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
+func TestPendingStatementsCountAgainstUsersMemoryLimit(t *testing.T) {
 	t.Parallel()
 	sql := strings.Repeat("x", 1000)
 	run(t, "statements without an answer", func(h *harness) {
 		others, _ := h.stream.Quota.Another() // cannot fail, because there is only one other connection
 		h.logsIn().user.sends(strings.Repeat(query(sql), 2000))
-		if isFree(others, 2<<20) {
+		if holdsLessThan(others, 2<<20) {
 			h.t.Error("unanswered statements hold less than 2 MiB of the quota, want them counted")
 		}
 		h.db.sends(strings.Repeat(complete("SELECT 0")+ready, 2000))
 		h.user.sends(query("commit"))
-		if !isFree(others, 32<<10) {
+		if !holdsLessThan(others, 32<<10) {
 			h.t.Error("the statements still hold quota after their responses, want it released")
 		}
 	})
@@ -62,7 +62,7 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 		others, _ := h.stream.Quota.Another()
 		h.logsIn().wait.Store(int64(time.Hour))
 		h.user.sends(strings.Repeat(query(sql), 2000))
-		if isFree(others, 200<<10) {
+		if holdsLessThan(others, 200<<10) {
 			h.t.Error("statements that wait for the budget hold less than 200 KiB of the quota, want them counted")
 		}
 	})
@@ -73,7 +73,7 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 		h.logsIn().wait.Store(int64(time.Hour))
 		h.user.sends(strings.Repeat(query(sql), 2000))
 		others.Add(-128 << 20)
-		if !isFree(others, 160<<10) || h.user.takes() != "" {
+		if !holdsLessThan(others, 160<<10) || h.user.received() != "" {
 			h.t.Error("at the limit, the gateway kept reading or sent an error, want it to pause reading")
 		}
 	})
@@ -89,14 +89,14 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 		for i := range 200 {
 			prepare(i)
 		}
-		if isFree(others, 200<<10) {
+		if holdsLessThan(others, 200<<10) {
 			h.t.Error("prepared statements hold less than 200 KiB of the quota, want them counted")
 		}
 
 		others.Add(128 << 20)
 		prepare(200)
 		others.Add(-128 << 20)
-		if !isFree(others, 32<<10) {
+		if !holdsLessThan(others, 32<<10) {
 			h.t.Error("prepared statements still hold quota after the limit was reached, want them dropped")
 		}
 	})

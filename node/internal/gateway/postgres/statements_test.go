@@ -110,31 +110,31 @@ func TestStatementsAreRecorded(t *testing.T) {
 				}
 			}
 
-			h.gets(h.db, sent[0])
-			h.gets(h.user, sent[1])
-			h.hasRecorded(c.want...)
+			h.wantReceived(h.db, sent[0])
+			h.wantReceived(h.user, sent[1])
+			h.wantRecorded(c.want...)
 		})
 	}
 }
 
 // If a COPY fails before it reads any data, for example a COPY into a view, the database processes the Sync
 // and runs the following statements.
-func TestAStatementAfterAFailedCopyIsNotTakenForSkipped(t *testing.T) {
+func TestStatementAfterFailedCopyIsNotRecordedAsSkipped(t *testing.T) {
 	t.Parallel()
 	begin := parse("", "a") + bind("", "") + execute("") + syncs + copyDone
 	run(t, "it fails", func(h *harness) {
 		h.logsIn().user.sends(begin, query("b"), syncs)
 		h.db.sends(parsed, bound, copyIn, failure("42809", "view"))
-		h.gets(h.second, first(cancelCode, key))
-		h.isTold("08P01", "Sync")
-		h.hasRecorded("statement 1, sql=a", "statement 2, sql=b", "result 1, error=42809, message=view, rows=0, sql=a",
+		h.wantReceived(h.cancelConn, firstMessage(cancelCode, key))
+		h.wantFatalError("08P01", "Sync")
+		h.wantRecorded("statement 1, sql=a", "statement 2, sql=b", "result 1, error=42809, message=view, rows=0, sql=a",
 			"result 2, error=interrupted, rows=0, sql=b", "end")
 	})
 
 	run(t, "a later statement fails", func(h *harness) {
 		h.logsIn().user.sends(begin, parse("", "b"), query("c"), syncs)
 		h.db.sends(parsed, bound, copyIn, complete("COPY 0"), failure("42601", "syntax"), ready)
-		h.hasRecorded("statement 1, sql=a", "prepare 2, sql=b", "statement 3, sql=c", "result 1, command=COPY 0, rows=0, sql=a",
+		h.wantRecorded("statement 1, sql=a", "prepare 2, sql=b", "statement 3, sql=c", "result 1, command=COPY 0, rows=0, sql=a",
 			"result 2, error=42601, message=syntax, rows=0, sql=b", "result 3, error=skipped, rows=0, sql=c")
 	})
 }
@@ -175,7 +175,7 @@ func TestLongMessages(t *testing.T) {
 		h.logsIn().user.sends("d", part)
 		h.db.sends("D", part)
 		for _, p := range []*peer{h.db, h.user} {
-			if got := p.takes(); len(got) < 64<<10 || !strings.HasPrefix(part, got[1:]) {
+			if got := p.received(); len(got) < 64<<10 || !strings.HasPrefix(part, got[1:]) {
 				h.t.Errorf("%d bytes were forwarded, want at least 64 KiB of the incomplete message", len(got))
 			}
 		}
@@ -184,14 +184,14 @@ func TestLongMessages(t *testing.T) {
 	run(t, "a long pipeline waits for answers", func(h *harness) {
 		describe, noData := msg('D', "S\x00"), msg('n', "")
 		h.logsIn().user.sends(strings.Repeat(describe, 10_000), syncs)
-		h.gets(h.db, strings.Repeat(describe, 8192))
+		h.wantReceived(h.db, strings.Repeat(describe, 8192))
 		h.db.sends(noData, failure("26000", "no such statement"))
-		passes(time.Second)
-		h.gets(h.db, strings.Repeat(describe, 10_000-8192), syncs)
+		elapse(time.Second)
+		h.wantReceived(h.db, strings.Repeat(describe, 10_000-8192), syncs)
 	})
 }
 
-func TestWhichPasswordsAreHidden(t *testing.T) {
+func TestPasswordsAreMaskedInRecordedStatements(t *testing.T) {
 	t.Parallel()
 	for sql, want := range map[string]string{ // an empty value means that the statement is recorded unchanged
 		`create user "a b" with login password 'it''s';`:            `create user "a b" with login password '********';`,
@@ -202,11 +202,11 @@ func TestWhichPasswordsAreHidden(t *testing.T) {
 	} {
 		run(t, strconv.Quote(sql), func(h *harness) {
 			h.logsIn().user.sends(query(sql))
-			h.gets(h.db, query(sql))
+			h.wantReceived(h.db, query(sql))
 			if want == "" {
 				want = sql
 			}
-			h.hasRecorded("statement 1, sql=" + want)
+			h.wantRecorded("statement 1, sql=" + want)
 		})
 	}
 }

@@ -109,7 +109,7 @@ func (w *testProxy) change(f func(*setting)) {
 	w.changed = true
 }
 
-func (w *testProxy) passes(d time.Duration) {
+func (w *testProxy) elapse(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 }
@@ -119,7 +119,7 @@ func (w *testProxy) doctor(l probe.Login) error {
 }
 
 // wantFailing checks the causes of the logins that the monitor reports as failing.
-func (w *testProxy) warns(want ...string) {
+func (w *testProxy) wantFailing(want ...string) {
 	w.t.Helper()
 	synctest.Wait()
 	var got []string
@@ -131,7 +131,7 @@ func (w *testProxy) warns(want ...string) {
 	}
 }
 
-func (w *testProxy) hasSent(want string) {
+func (w *testProxy) wantSentAt(want string) {
 	w.t.Helper()
 	synctest.Wait()
 	w.mu.Lock()
@@ -141,20 +141,20 @@ func (w *testProxy) hasSent(want string) {
 	}
 }
 
-func TestNothingIsTriedBeforeAFailure(t *testing.T) {
+func TestMonitorDoesNotProbeBeforeFirstFailure(t *testing.T) {
 	t.Parallel()
 	withProxy(t, setting{result: refusal(probe.Harmless)}, func(w *testProxy) {
 		w.Worked(deploy, "")
 		w.change(func(s *setting) { s.credential++ })
-		w.passes(24 * time.Hour)
-		w.hasSent("")
-		w.warns()
+		w.elapse(24 * time.Hour)
+		w.wantSentAt("")
+		w.wantFailing()
 	})
 }
 
 // Servers count failed logins. Constant user failures and doctor runs must not make the monitor send
 // credentials more often.
-func TestPace(t *testing.T) {
+func TestProbeIntervalDependsOnLockoutRisk(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		risk    probe.Risk
@@ -172,9 +172,9 @@ func TestPace(t *testing.T) {
 			for _, busy := range []bool{false, true} {
 				withProxy(t, setting{result: refusal(c.risk), proxies: c.proxies}, func(w *testProxy) {
 					w.Failed(deploy, "", c.risk)
-					w.warns("refused")
+					w.wantFailing("refused")
 					for time.Since(w.began) < c.lasts {
-						w.passes(10 * time.Second)
+						w.elapse(10 * time.Second)
 						if !busy {
 							continue
 						}
@@ -183,25 +183,25 @@ func TestPace(t *testing.T) {
 							w.t.Fatal("Check did not return a Failure for the refused login")
 						}
 					}
-					w.hasSent(c.want)
+					w.wantSentAt(c.want)
 				})
 			}
 		})
 	}
 }
 
-func TestAPromptRepairShowsWithinAMinute(t *testing.T) {
+func TestQuickRepairClearsWarningWithinMinute(t *testing.T) {
 	t.Parallel()
 	for _, risk := range []probe.Risk{probe.Harmless, probe.BansAddress, probe.LocksAccount} {
 		withProxy(t, setting{result: refusal(risk)}, func(w *testProxy) {
 			_ = w.doctor(deploy)
-			w.warns("refused")
+			w.wantFailing("refused")
 
 			w.change(func(s *setting) { s.result = nil })
-			w.passes(55 * time.Second)
-			w.warns()
+			w.elapse(55 * time.Second)
+			w.wantFailing()
 
-			w.passes(24 * time.Hour)
+			w.elapse(24 * time.Hour)
 			if len(w.records) != 2 || w.records[0] != "admin/ana" || w.records[1] != "" {
 				w.t.Errorf("callers in the audit records = %q, want admin/ana and then one automatic probe", w.records)
 			}
@@ -209,7 +209,7 @@ func TestAPromptRepairShowsWithinAMinute(t *testing.T) {
 	}
 }
 
-func TestWhatEndsAWarningDuringAPause(t *testing.T) {
+func TestConfigChangeOrSuccessfulLoginClearsWarningDuringPause(t *testing.T) {
 	t.Parallel()
 	for name, repair := range map[string]func(*testProxy){
 		"another secret": func(w *testProxy) { w.change(func(s *setting) { s.credential++ }) },
@@ -221,55 +221,55 @@ func TestWhatEndsAWarningDuringAPause(t *testing.T) {
 			t.Parallel()
 			withProxy(t, setting{result: refusal(probe.LocksAccount)}, func(w *testProxy) {
 				w.Failed(deploy, "", probe.LocksAccount)
-				w.passes(5 * time.Minute)
+				w.elapse(5 * time.Minute)
 				w.change(func(s *setting) { s.result = nil })
-				w.passes(time.Minute)
-				w.warns("refused")
+				w.elapse(time.Minute)
+				w.wantFailing("refused")
 
 				repair(w)
-				w.passes(2 * time.Second)
-				w.warns()
+				w.elapse(2 * time.Second)
+				w.wantFailing()
 			})
 		})
 	}
 }
 
-func TestEachNewSecretIsTriedButNotEachChangeOfTheRoute(t *testing.T) {
+func TestNewSecretIsAlwaysProbedButRouteChangesAreLimited(t *testing.T) {
 	t.Parallel()
 	withProxy(t, setting{result: refusal(probe.LocksAccount)}, func(w *testProxy) {
 		_ = w.doctor(deploy)
-		w.passes(time.Second)
+		w.elapse(time.Second)
 
 		for range 10 {
 			w.change(func(s *setting) { s.route++ })
-			w.passes(2 * time.Second)
+			w.elapse(2 * time.Second)
 		}
 
 		w.change(func(s *setting) { s.credential++ })
-		w.passes(2 * time.Second)
-		w.hasSent("0s 2s 4s 6s 22s")
+		w.elapse(2 * time.Second)
+		w.wantSentAt("0s 2s 4s 6s 22s")
 	})
 }
 
-func TestANewChallengeEndsAPause(t *testing.T) {
+func TestNewSaltEndsProbePause(t *testing.T) {
 	t.Parallel()
 	salted := &probe.Failure{Cause: "refused", Risk: probe.LocksAccount, Challenge: "salt"}
 	withProxy(t, setting{result: salted, proxies: 2}, func(w *testProxy) {
 		w.Failed(deploy, "", probe.LocksAccount)
-		w.passes(10 * time.Minute)
-		w.hasSent("0s")
+		w.elapse(10 * time.Minute)
+		w.wantSentAt("0s")
 
 		w.change(func(s *setting) { s.result = &probe.Failure{Cause: "no TLS"} })
-		w.passes(30 * time.Second)
-		w.warns("no TLS")
+		w.elapse(30 * time.Second)
+		w.wantFailing("no TLS")
 
 		w.change(func(s *setting) { s.result = salted })
-		w.passes(30 * time.Second)
-		w.warns("refused")
+		w.elapse(30 * time.Second)
+		w.wantFailing("refused")
 
 		w.change(func(s *setting) { s.result = nil })
-		w.passes(30 * time.Second)
-		w.warns()
+		w.elapse(30 * time.Second)
+		w.wantFailing()
 	})
 }
 
@@ -287,7 +287,7 @@ func TestManyAccountsDoNotGetTheProxyBanned(t *testing.T) {
 				})
 			}
 			routes.Wait()
-			w.passes(time.Minute)
+			w.elapse(time.Minute)
 		}
 
 		for i := 4; i < len(w.sent); i++ {
@@ -301,13 +301,13 @@ func TestManyAccountsDoNotGetTheProxyBanned(t *testing.T) {
 	})
 }
 
-func TestAUserCanNeitherRaiseAWarningNorHammerAServer(t *testing.T) {
+func TestUserFailuresNeitherWarnNorFloodServer(t *testing.T) {
 	t.Parallel()
 	withProxy(t, setting{}, func(w *testProxy) {
 		for range 70 {
 			w.Failed(deploy, "", probe.Harmless)
-			w.warns()
-			w.passes(time.Second)
+			w.wantFailing()
+			w.elapse(time.Second)
 		}
 		if len(w.sent) != 3 {
 			w.t.Errorf("probes at %v, want 3: one every 30s", w.sent)
@@ -315,37 +315,37 @@ func TestAUserCanNeitherRaiseAWarningNorHammerAServer(t *testing.T) {
 	})
 }
 
-func TestNoRecordNoLogin(t *testing.T) {
+func TestProbeIsSkippedIfItCannotBeAudited(t *testing.T) {
 	t.Parallel()
 	withProxy(t, setting{result: refusal(probe.Harmless), disk: errors.New("it is full")}, func(w *testProxy) {
 		w.Failed(deploy, "", probe.Harmless)
 		if err := w.doctor(deploy); !errors.As(err, new(*probe.Unproved)) || !strings.Contains(err.Error(), "it is full") {
 			w.t.Errorf("Check: got error %v, want Unproved with the audit log's error", err)
 		}
-		w.passes(time.Minute)
-		w.hasSent("")
+		w.elapse(time.Minute)
+		w.wantSentAt("")
 
 		w.change(func(s *setting) { s.disk = nil })
-		w.passes(30 * time.Second)
-		w.warns("refused")
+		w.elapse(30 * time.Second)
+		w.wantFailing("refused")
 	})
 }
 
-func TestOnlyAServerThatIsTooSlowForUsersIsAWarning(t *testing.T) {
+func TestSlowServerWarnsOnlyIfUsersWouldTimeOut(t *testing.T) {
 	t.Parallel()
 	for slow, want := range map[time.Duration][]string{6 * time.Second: nil, time.Hour: {"it does not answer"}} {
 		withProxy(t, setting{slow: slow}, func(w *testProxy) {
 			if err := w.doctor(deploy); !errors.Is(err, context.DeadlineExceeded) {
 				w.t.Errorf("Check: got error %v, want DeadlineExceeded", err)
 			}
-			w.warns()
-			w.passes(15 * time.Second)
-			w.warns(want...)
+			w.wantFailing()
+			w.elapse(15 * time.Second)
+			w.wantFailing(want...)
 		})
 	}
 }
 
-func TestWhatAnUnclearProbeDoesToAWarning(t *testing.T) {
+func TestInconclusiveProbeKeepsWarningOnlyOnConnectionError(t *testing.T) {
 	t.Parallel()
 	for result, want := range map[error][]string{
 		errors.New("no connection"): {"refused"}, &probe.Unproved{}: nil, &probe.Failure{NoSecret: true}: nil,
@@ -353,8 +353,8 @@ func TestWhatAnUnclearProbeDoesToAWarning(t *testing.T) {
 		withProxy(t, setting{result: refusal(probe.Harmless)}, func(w *testProxy) {
 			_ = w.doctor(deploy)
 			w.change(func(s *setting) { s.result = result })
-			w.passes(time.Minute)
-			w.warns(want...)
+			w.elapse(time.Minute)
+			w.wantFailing(want...)
 		})
 	}
 }

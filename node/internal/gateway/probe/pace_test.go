@@ -11,8 +11,8 @@ func TestAbortedLoginsSlowOnlyTheirRoute(t *testing.T) {
 	t.Parallel()
 	withProxy(t, setting{result: refusal(probe.AbortsLogin)}, func(w *testProxy) {
 		w.Failed(deploy, "", probe.Harmless)
-		w.passes(5 * time.Minute)
-		w.hasSent("0s 50s 1m40s")
+		w.elapse(5 * time.Minute)
+		w.wantSentAt("0s 50s 1m40s")
 
 		w.change(func(s *setting) { s.result = nil })
 		if err := w.doctor(probe.Login{Route: "other", Upstream: deploy.Upstream, Account: "deploy"}); err != nil {
@@ -20,12 +20,12 @@ func TestAbortedLoginsSlowOnlyTheirRoute(t *testing.T) {
 		}
 
 		w.change(func(s *setting) { s.route++ })
-		w.passes(5 * time.Second)
-		w.warns()
+		w.elapse(5 * time.Second)
+		w.wantFailing()
 	})
 }
 
-func TestAddressesOfANameShareOnePace(t *testing.T) {
+func TestAddressesOfOneHostShareProbeInterval(t *testing.T) {
 	t.Parallel()
 	withProxy(t, setting{result: refusal(probe.LocksAccount), proxies: 1}, func(w *testProxy) {
 		for _, address := range []string{"a", "b", "c", "d", "e", "f"} {
@@ -38,7 +38,7 @@ func TestAddressesOfANameShareOnePace(t *testing.T) {
 			wait time.Duration
 			most int
 		}{{59 * time.Minute, 3}, {11 * time.Hour, 3 + 12}} {
-			w.passes(step.wait)
+			w.elapse(step.wait)
 			w.change(func(*setting) {
 				if len(w.sent) == 0 || len(w.sent) > step.most {
 					t.Errorf("the password was sent at %v, want between 1 and %d attempts", w.sent, step.most)

@@ -14,12 +14,12 @@ import (
 // with the lexer.
 type script struct {
 	*rand.Rand
-	dialect     sqlmask.Dialect
-	backslash   bool     // whether a backslash escapes in '…'
-	letters     []string // non-ASCII letters of the session's character set
-	isMultibyte bool     // whether a letter's last byte can be a backslash or a backtick
-	runs        []string // the tokens that viewers must see
-	heads       []string // the subset that is always visible: keywords, and everything before a statement's first literal
+	dialect       sqlmask.Dialect
+	backslash     bool     // whether a backslash escapes in '…'
+	letters       []string // non-ASCII letters of the session's character set
+	isMultibyte   bool     // whether a letter's last byte can be a backslash or a backtick
+	visibleTokens []string // the tokens that viewers must see
+	alwaysVisible []string // the subset that is always visible: keywords, and everything before a statement's first literal
 }
 
 const marker = "MARKED"
@@ -89,12 +89,12 @@ func (s *script) statement() string {
 		case "VALUE":
 			part, isHead = s.literal("data"), false
 		case "NAME":
-			part = fmt.Sprint("name", len(s.runs), s.pick("", s.pick(s.letters...)))
+			part = fmt.Sprint("name", len(s.visibleTokens), s.pick("", s.pick(s.letters...)))
 			fallthrough
 		default:
-			s.runs = append(s.runs, part)
+			s.visibleTokens = append(s.visibleTokens, part)
 			if isHead || part[0] >= 'A' && part[0] <= 'Z' {
-				s.heads = append(s.heads, part)
+				s.alwaysVisible = append(s.alwaysVisible, part)
 			}
 		}
 		text += s.gap() + part
@@ -123,9 +123,9 @@ func checkScript(t *testing.T, seed uint64) {
 
 	// If servers disagree about where a literal ends, a token after it may be part of a password, so it may be
 	// masked.
-	want := s.runs
+	want := s.visibleTokens
 	if strings.Contains(sql, `\'`) || strings.Contains(sql, `\"`) || s.isMultibyte {
-		want = s.heads
+		want = s.alwaysVisible
 	}
 
 	rest := got.SQL
@@ -139,7 +139,7 @@ func checkScript(t *testing.T, seed uint64) {
 	}
 }
 
-func TestRandomScripts(t *testing.T) {
+func TestMaskHidesPasswordsInRandomScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -186,7 +186,7 @@ func TestOrdinaryTextAllocatesNothing(t *testing.T) {
 
 // For each text, there is a server version or setting that would run the DROP, so the DROP must stay
 // visible.
-func TestNoReadingHidesAStatement(t *testing.T) {
+func TestAmbiguousQuotingCannotHideStatement(t *testing.T) {
 	t.Parallel()
 	for d, texts := range map[sqlmask.Dialect][]string{
 		sqlmask.MySQL: {
@@ -237,7 +237,7 @@ func TestNoReadingHidesAStatement(t *testing.T) {
 }
 
 // No single set of quoting rules fits this text, because it changes sql_mode halfway through.
-func TestKeywordsStayInBrokenText(t *testing.T) {
+func TestKeywordsStayVisibleInUnparsableText(t *testing.T) {
 	t.Parallel()
 	const sql = `SELECT 'a\'b'; SET sql_mode='NO_BACKSLASH_ESCAPES'; SET PASSWORD='secret\'; DROP TABLE t`
 
@@ -262,7 +262,7 @@ func TestPlainPasswordIsNotKeptForOwners(t *testing.T) {
 	}
 }
 
-func TestLaterErrorsMayQuoteAVariable(t *testing.T) {
+func TestPrepareFromVariableIsPrivateAfterPasswordAssignment(t *testing.T) {
 	t.Parallel()
 	var s sqlmask.Session
 	for _, step := range []struct {
@@ -281,7 +281,7 @@ func TestLaterErrorsMayQuoteAVariable(t *testing.T) {
 	}
 }
 
-func TestLongTextDoesNotGrow(t *testing.T) {
+func TestMaskingDoesNotLengthenLongText(t *testing.T) {
 	t.Parallel()
 	sql := "INSERT INTO t VALUES " + strings.Repeat("('a'),", 50_000) + `('b'); SET PASSWORD = 'it\'s secret'`
 
@@ -295,7 +295,7 @@ func TestLongTextDoesNotGrow(t *testing.T) {
 // everyReading is a comment that contains every construct that servers can parse in different ways.
 const everyReading = `/* \" [ 中\ /*! */ `
 
-func TestCostlyTextKeepsOnlyKeywords(t *testing.T) {
+func TestTextTooCostlyToAnalyzeKeepsOnlyKeywords(t *testing.T) {
 	t.Parallel()
 	filler := strings.Repeat("1,", 10_000)
 	for sql, want := range map[string]string{

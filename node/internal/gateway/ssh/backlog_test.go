@@ -20,7 +20,7 @@ import (
 
 // leaveQuota makes the user's other connections hold so much memory that this connection must wait after
 // the given number of bytes. It returns their quota.
-func (l *link) leaves(bytes int) *gate.Quota {
+func (l *proxiedConn) leaveQuota(bytes int) *gate.Quota {
 	go ssh.DiscardRequests(l.requests)
 	others, err := l.stream.Quota.Another()
 	must.Do(l.t, err)
@@ -33,12 +33,12 @@ func TestStalledConnectionEndsAtTheUsersLimit(t *testing.T) {
 	for _, direction := range []string{"up", "down"} {
 		synctest.Test(t, func(t *testing.T) {
 			l := connected(t)
-			others := l.leaves(3 << 20)
-			idle, _ := l.runs(false)
-			var channels []end
+			others := l.leaveQuota(3 << 20)
+			idle, _ := l.startCommand(false)
+			var channels []channelEnd
 			for range 2 {
 				user, server := l.open("direct-tcpip", target("db", 1))
-				channels = append(channels, map[string]end{"up": user, "down": server}[direction])
+				channels = append(channels, map[string]channelEnd{"up": user, "down": server}[direction])
 			}
 
 			// The receiving end buffers 2 MiB and reads nothing.
@@ -56,7 +56,7 @@ func TestStalledConnectionEndsAtTheUsersLimit(t *testing.T) {
 			}
 			others.Add(64 << 10)
 
-			if got := all(idle.Stderr()); !strings.Contains(got, "too much of your data") {
+			if got := readAll(idle.Stderr()); !strings.Contains(got, "too much of your data") {
 				t.Errorf("%s: the user's stderr = %q, want \"too much of your data\"", direction, got)
 			}
 			<-l.served
@@ -68,11 +68,11 @@ func TestStalledConnectionEndsAtTheUsersLimit(t *testing.T) {
 	}
 }
 
-func TestSlowTransferGoesOnAtTheUsersLimit(t *testing.T) {
+func TestSlowTransferContinuesAtUsersLimit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		l.leaves(-1)
+		l.leaveQuota(-1)
 		user, server := l.open("direct-tcpip", target("db", 1))
 
 		go func() { _, _ = server.Write(make([]byte, 5<<20)) }()
@@ -81,15 +81,15 @@ func TestSlowTransferGoesOnAtTheUsersLimit(t *testing.T) {
 			_, err := io.CopyN(io.Discard, user, 256<<10)
 			must.Do(t, err)
 		}
-		l.runs(false)
+		l.startCommand(false)
 	})
 }
 
-func TestOnlyDataThatWaitsIsCounted(t *testing.T) {
+func TestQuotaCountsOnlyBufferedData(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		others := l.leaves(256 << 10)
+		others := l.leaveQuota(256 << 10)
 		user, server := l.open("direct-tcpip", target("db", 1))
 
 		for range 8000 { // the packet headers add up to more than the remaining quota
@@ -117,7 +117,7 @@ func TestChannelCountsAsAConnection(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		user, _ := l.runs(false)
+		user, _ := l.startCommand(false)
 
 		for err := error(nil); err == nil; {
 			_, err = l.stream.Quota.Another()
@@ -126,13 +126,13 @@ func TestChannelCountsAsAConnection(t *testing.T) {
 
 		must.Do(t, user.Close())
 		synctest.Wait()
-		l.runs(false)
+		l.startCommand(false)
 	})
 }
 
 // quotaInUse returns how many bytes the user's connections hold apart from others, with a precision of 64
 // KiB. others must hold nothing.
-func counted(others *gate.Quota) int {
+func quotaInUse(others *gate.Quota) int {
 	const step = 64 << 10
 	return step * sort.Search(128<<20/step, func(i int) bool {
 		others.Add(128<<20 - (i+1)*step)
@@ -150,11 +150,11 @@ func heap() int {
 }
 
 // This test is not parallel, because it measures the heap.
-func TestAllThatWaitsInTheLibraryIsCounted(t *testing.T) { //nolint:paralleltest // see above
+func TestQuotaCoversDataBufferedInSSHLibrary(t *testing.T) { //nolint:paralleltest // see above
 	// Each case makes the gateway receive more than 3 MiB. The server buffers 2 MiB per channel and reads
 	// nothing.
-	for name, send := range map[string]func(*link) (atServer int){
-		"packets of one byte": func(l *link) int {
+	for name, send := range map[string]func(*proxiedConn) (atServer int){
+		"packets of one byte": func(l *proxiedConn) int {
 			user, _ := l.open("direct-tcpip", target("db", 1))
 			_, _ = user.Write(make([]byte, 2<<20+1))
 			for range 100_000 {
@@ -162,23 +162,23 @@ func TestAllThatWaitsInTheLibraryIsCounted(t *testing.T) { //nolint:paralleltest
 			}
 			return 2<<20 + 256<<10
 		},
-		"full packets": func(l *link) int {
+		"full packets": func(l *proxiedConn) int {
 			for range 4 {
 				user, _ := l.open("session", nil)
 				_, _ = user.Write(make([]byte, 2<<20))
 			}
 			return 0
 		},
-		"standard error of the user": func(l *link) int {
+		"standard error of the user": func(l *proxiedConn) int {
 			for range 3 {
-				user, _ := l.runs(false)
+				user, _ := l.startCommand(false)
 				_, _ = user.Stderr().Write(make([]byte, 2<<20))
 			}
 			return 0
 		},
-		"requests behind one without a reply": func(l *link) int {
+		"requests behind one without a reply": func(l *proxiedConn) int {
 			for range 8 {
-				user, _ := l.runs(false)
+				user, _ := l.startCommand(false)
 				go func() { _, _ = user.SendRequest("env", true, nil) }()
 				synctest.Wait()
 				for range 15 {
@@ -191,12 +191,12 @@ func TestAllThatWaitsInTheLibraryIsCounted(t *testing.T) { //nolint:paralleltest
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l := connected(t)
-				others := l.leaves(128 << 20)
+				others := l.leaveQuota(128 << 20)
 				before := heap()
 				atServer := send(l)
 				time.Sleep(time.Minute)
 				// The margin allows for the fixed-size buffers of both ends and the gateway.
-				if took, got := heap()-before-atServer, counted(others); took > got+3<<19 {
+				if took, got := heap()-before-atServer, quotaInUse(others); took > got+3<<19 {
 					t.Errorf("the heap grew by %d KiB but the quota counts %d KiB, want a difference of at most 1.5 MiB",
 						took>>10, got>>10)
 				}
@@ -205,12 +205,12 @@ func TestAllThatWaitsInTheLibraryIsCounted(t *testing.T) { //nolint:paralleltest
 	}
 }
 
-func TestHeadersStopCountingBesideASlowOrEndedChannel(t *testing.T) {
+func TestHeadersAreReleasedDespiteSlowOrEndedChannel(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		others := l.leaves(128 << 20)
-		ended, _ := l.runs(false)
+		others := l.leaveQuota(128 << 20)
+		ended, _ := l.startCommand(false)
 		must.Do(t, ended.CloseWrite())
 		slow, reader := l.open("direct-tcpip", target("db", 1))
 		chatty, echo := l.open("direct-tcpip", target("db", 1))
@@ -227,7 +227,7 @@ func TestHeadersStopCountingBesideASlowOrEndedChannel(t *testing.T) {
 		}
 
 		time.Sleep(5 * time.Second)
-		if got := counted(others); got > 0 {
+		if got := quotaInUse(others); got > 0 {
 			t.Errorf("%d KiB of the quota are still in use, want 0", got>>10)
 		}
 	})
@@ -239,47 +239,47 @@ func TestLargePacketCountsAsConnections(t *testing.T) {
 		l := connected(t)
 		l.refusesChannel("session", make([]byte, 2<<10), "too long")
 
-		user, server := l.runs(false)
+		user, server := l.startCommand(false)
 		for err := error(nil); err == nil; {
 			_, err = l.stream.Quota.Another()
 		}
 
-		l.passes(user, server, "env", make([]byte, 32<<10))
+		l.wantForwarded(user, server, "env", make([]byte, 32<<10))
 		go func() { _, _ = user.SendRequest("env", false, make([]byte, 64<<10)) }()
-		if got := all(user.Stderr()); !strings.Contains(got, "too many open connections") {
+		if got := readAll(user.Stderr()); !strings.Contains(got, "too many open connections") {
 			t.Errorf("the user's stderr = %q, want \"too many open connections\"", got)
 		}
 	})
 }
 
 // droppingConn discards incoming data while drop is set.
-type deaf struct {
+type droppingConn struct {
 	net.Conn
-	set atomic.Bool
+	drop atomic.Bool
 }
 
-func (d *deaf) Read(p []byte) (int, error) {
+func (d *droppingConn) Read(p []byte) (int, error) {
 	for {
-		if n, err := d.Conn.Read(p); err != nil || !d.set.Load() {
+		if n, err := d.Conn.Read(p); err != nil || !d.drop.Load() {
 			return n, err
 		}
 	}
 }
 
-func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
+func TestQuotaCountsDataDuringStalledKeyExchange(t *testing.T) {
 	t.Parallel()
 	const size = 4<<20 - 256<<10 // two windows, which the library opens in steps
 	for direction, least := range map[string]int{"up": 1 << 20, "down": 2 << 20} {
 		t.Run(direction, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				l := newLink(t)
-				conn := &deaf{Conn: l.userEnd}
+				l := newProxiedConn(t)
+				conn := &droppingConn{Conn: l.userEnd}
 				l.userEnd, l.client.RekeyThreshold, l.stream.Route.SSH.Forward = conn, 2*size+64<<10, true
 				must.Do(t, l.connect("deploy"))
-				others := l.leaves(128 << 20)
+				others := l.leaveQuota(128 << 20)
 
-				var servers []end
+				var servers []channelEnd
 				for range 2 { // the server buffers 2 MiB per channel
 					user, server := l.open("direct-tcpip", target("db", 1))
 					servers = append(servers, server)
@@ -290,7 +290,7 @@ func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
 				}
 
 				last, server := l.open("direct-tcpip", target("db", 1))
-				conn.set.Store(true)
+				conn.drop.Store(true)
 				go func() { _, _ = last.Write(make([]byte, 128<<10)) }() // this write triggers the key exchange
 				synctest.Wait()
 				if direction == "down" {
@@ -302,7 +302,7 @@ func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
 				}
 
 				time.Sleep(time.Minute)
-				if got := counted(others); got < least {
+				if got := quotaInUse(others); got < least {
 					t.Errorf("%d KiB of the quota are in use, want at least %d bytes", got>>10, least)
 				}
 			})

@@ -20,8 +20,8 @@ import (
 )
 
 // connected logs a user in to a route that records content and allows forwarding.
-func connected(t *testing.T) *link {
-	l := newLink(t)
+func connected(t *testing.T) *proxiedConn {
+	l := newProxiedConn(t)
 	l.content, l.stream.Route.SSH.Forward = true, true
 	must.Do(t, l.connect("deploy"))
 	return l
@@ -31,10 +31,10 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		user, server := l.runs(false)
+		user, server := l.startCommand(false)
 		_, _ = io.WriteString(user, "secret input")
 		must.Do(t, user.CloseWrite())
-		if got := all(server); got != "secret input" {
+		if got := readAll(server); got != "secret input" {
 			t.Errorf("the server read %q, want \"secret input\"", got)
 		}
 
@@ -48,7 +48,7 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 		must.Do(t, errors.Join(server.Close(), l.server.Close()))
 		synctest.Wait()
 
-		if got, stderr := all(user), all(user.Stderr()); got != output || stderr != "e" {
+		if got, stderr := readAll(user), readAll(user.Stderr()); got != output || stderr != "e" {
 			t.Errorf("the user read %d bytes of stdout and the stderr %q, want 3 MiB and \"e\"", len(got), stderr)
 		}
 		if r := <-user.requests; r == nil || r.Type != "exit-status" || r.Payload[3] != 3 {
@@ -84,10 +84,10 @@ func TestConnectionOutlastsUnreadOutput(t *testing.T) {
 	t.Parallel()
 	for _, revoked := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			l, hold := newLink(t), make(chan struct{}, 1)
+			l, hold := newProxiedConn(t), make(chan struct{}, 1)
 			l.userEnd = heldWrites{l.userEnd, hold}
 			must.Do(t, l.connect("deploy"))
-			user, server := l.runs(false)
+			user, server := l.startCommand(false)
 
 			hold <- struct{}{}
 			_, _ = io.WriteString(server, "output")
@@ -104,7 +104,7 @@ func TestConnectionOutlastsUnreadOutput(t *testing.T) {
 			}
 			<-hold
 			<-l.served
-			if got := all(user); got != "output" {
+			if got := readAll(user); got != "output" {
 				t.Errorf("the user read %q, want \"output\"", got)
 			}
 		})
@@ -116,9 +116,9 @@ func TestExitStatusAfterEndOfOutput(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		user, server := l.runs(false)
+		user, server := l.startCommand(false)
 		go func() {
-			all(user)
+			readAll(user)
 			_ = user.Close()
 		}()
 
@@ -137,7 +137,7 @@ func TestNoPacketIsHeldBack(t *testing.T) {
 	t.Parallel()
 	for _, cipher := range []string{ssh.CipherAES128GCM, ssh.CipherAES128CTR} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newLink(t)
+			l := newProxiedConn(t)
 			l.stream.Route.SSH.Forward = true
 			l.client.Config = ssh.Config{Ciphers: []string{cipher}, MACs: []string{ssh.HMACSHA256}}
 			must.Do(t, l.connect("deploy"))
@@ -159,18 +159,18 @@ func TestTerminalIsRecorded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
 		user, server := l.open("session", nil)
-		l.passes(user, server, "pty-req", pty(132, 43))
-		l.passes(user, server, "env", append(str("LANG"), str("C")...))
-		l.passes(user, server, "shell", nil)
-		l.passes(user, server, "window-change", size(100, 30))
-		l.passes(user, server, "signal", str("INT"))
+		l.wantForwarded(user, server, "pty-req", pty(132, 43))
+		l.wantForwarded(user, server, "env", append(sshString("LANG"), sshString("C")...))
+		l.wantForwarded(user, server, "shell", nil)
+		l.wantForwarded(user, server, "window-change", size(100, 30))
+		l.wantForwarded(user, server, "signal", sshString("INT"))
 
 		_, _ = io.WriteString(user, "password")
 		output := strings.Repeat("o", 100<<10)
 		_, _ = io.WriteString(server, output)
 		must.Do(t, server.Close())
 
-		if got, recorded := all(user), strings.Join(l.recorded("output", ""), ""); got != output || recorded != got {
+		if got, recorded := readAll(user), strings.Join(l.recorded("output", ""), ""); got != output || recorded != got {
 			t.Errorf("the user read %d bytes and %d are recorded, want the whole 100 KiB in both", len(got), len(recorded))
 		}
 		if got := fmt.Sprint(l.recorded("resize", "columns"), l.recorded("resize", "rows"),
@@ -181,7 +181,7 @@ func TestTerminalIsRecorded(t *testing.T) {
 }
 
 // The audit log is slow in this test, and then either succeeds or fails.
-func TestNothingPassesBeforeItsRecord(t *testing.T) {
+func TestNothingIsForwardedBeforeItIsRecorded(t *testing.T) {
 	t.Parallel()
 	// Each case prepares a step. passed reports whether the other end has received it, and shown returns what
 	// the user reads.
@@ -191,17 +191,17 @@ func TestNothingPassesBeforeItsRecord(t *testing.T) {
 		shown  func() string
 	}
 
-	request := func(name string, payload []byte) func(*link) step {
-		return func(l *link) step {
+	request := func(name string, payload []byte) func(*proxiedConn) step {
+		return func(l *proxiedConn) step {
 			user, server := l.open("session", nil)
 			return step{func() { _, _ = user.SendRequest(name, false, payload) },
-				func() bool { return len(server.requests) > 0 }, func() string { return all(user.Stderr()) }}
+				func() bool { return len(server.requests) > 0 }, func() string { return readAll(user.Stderr()) }}
 		}
 	}
 
-	output := func(stream func(end) io.ReadWriter) func(*link) step {
-		return func(l *link) step {
-			user, server := l.runs(true)
+	output := func(stream func(channelEnd) io.ReadWriter) func(*proxiedConn) step {
+		return func(l *proxiedConn) step {
+			user, server := l.startCommand(true)
 			read := make(chan string, 1)
 			go func() {
 				got := make([]byte, 100)
@@ -214,14 +214,14 @@ func TestNothingPassesBeforeItsRecord(t *testing.T) {
 					got = <-read
 				}
 				return got == "output"
-			}, func() string { return got + all(user.Stderr()) }}
+			}, func() string { return got + readAll(user.Stderr()) }}
 		}
 	}
 
-	input := func(request, text string, data []byte) func(*link) step {
-		return func(l *link) step {
+	input := func(request, text string, data []byte) func(*proxiedConn) step {
+		return func(l *proxiedConn) step {
 			l.stream.Route.Audit.Input = true
-			user, server := l.starts(false, request, text)
+			user, server := l.startProgram(false, request, text)
 			read := make(chan struct{}, 1)
 			go func() {
 				if _, err := io.ReadFull(server, make([]byte, len(data))); err == nil {
@@ -229,16 +229,16 @@ func TestNothingPassesBeforeItsRecord(t *testing.T) {
 				}
 			}()
 			return step{func() { _, _ = user.Write(data) }, func() bool { return len(read) > 0 },
-				func() string { return all(user.Stderr()) }}
+				func() string { return readAll(user.Stderr()) }}
 		}
 	}
 
-	for name, prepare := range map[string]func(*link) step{
+	for name, prepare := range map[string]func(*proxiedConn) step{
 		"input": input("shell", "", []byte("rm file\n")), "file": input("subsystem", "sftp", opens("file", 1)),
-		"exec": request("exec", str("id")), "subsystem": request("subsystem", str("sftp")),
+		"exec": request("exec", sshString("id")), "subsystem": request("subsystem", sshString("sftp")),
 		"shell":  request("shell", nil),
-		"stdout": output(func(e end) io.ReadWriter { return e }), "stderr": output(end.Stderr),
-		"forward": func(l *link) step {
+		"stdout": output(func(e channelEnd) io.ReadWriter { return e }), "stderr": output(channelEnd.Stderr),
+		"forward": func(l *proxiedConn) step {
 			refused := make(chan error, 1)
 			return step{func() {
 				_, _, err := l.user.OpenChannel("direct-tcpip", target("db", 5432))
@@ -288,7 +288,7 @@ func TestCommandIsRecordedWhole(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			l := connected(t)
 			user, server := l.open("session", nil)
-			l.passes(user, server, "exec", str(command))
+			l.wantForwarded(user, server, "exec", sshString(command))
 
 			parts, numbers := l.recorded("command", "command"), l.recorded("command", "part")
 			for i, part := range parts {
@@ -310,12 +310,12 @@ func TestCommandIsRecordedWhole(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
 		user, server := l.open("session", nil)
-		_, _ = user.SendRequest("exec", true, str(strings.Repeat("x", 128<<10+1)))
-		if got := all(user.Stderr()); !strings.Contains(got, "longer than 128 KiB") || <-server.requests != nil {
+		_, _ = user.SendRequest("exec", true, sshString(strings.Repeat("x", 128<<10+1)))
+		if got := readAll(user.Stderr()); !strings.Contains(got, "longer than 128 KiB") || <-server.requests != nil {
 			t.Errorf("the user's stderr = %q, want \"longer than 128 KiB\" and the command not forwarded", got)
 		}
 
-		l.runs(false)
+		l.startCommand(false)
 		_, _ = l.userEnd.Write([]byte{0x7f, 0, 0, 0})
 		if <-l.served; l.err == nil || !strings.Contains(l.err.Error(), "max packet length") {
 			t.Errorf("after an oversized packet Serve returned %v, want \"max packet length\"", l.err)
@@ -323,11 +323,11 @@ func TestCommandIsRecordedWhole(t *testing.T) {
 	})
 }
 
-func TestOtherRequestsAreRefused(t *testing.T) {
+func TestUnsupportedOrMalformedRequestsAreRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		refused := func(from, to end, name string, payload []byte) {
+		refused := func(from, to channelEnd, name string, payload []byte) {
 			t.Helper()
 			_, _ = from.SendRequest(name, false, payload)
 			if synctest.Wait(); len(to.requests) > 0 {
@@ -339,16 +339,16 @@ func TestOtherRequestsAreRefused(t *testing.T) {
 		refused(user, server, "auth-agent-req@openssh.com", nil)
 		refused(user, server, "x11-req", nil)
 		refused(user, server, "exec", nil)
-		refused(user, server, "exec", append(str("id"), str("more")...))
-		refused(user, server, "pty-req", str("xterm"))
-		refused(server, user, "exec", str("id"))
+		refused(user, server, "exec", append(sshString("id"), sshString("more")...))
+		refused(user, server, "pty-req", sshString("xterm"))
+		refused(server, user, "exec", sshString("id"))
 
-		l.passes(user, server, "subsystem", str("sftp"))
+		l.wantForwarded(user, server, "subsystem", sshString("sftp"))
 		refused(user, server, "pty-req", pty(80, 24))
-		refused(user, server, "exec", str("id"))
+		refused(user, server, "exec", sshString("id"))
 		_, _ = io.WriteString(server, "a file")
 		must.Do(t, server.Close())
-		if got := all(user) + fmt.Sprint(l.recorded("subsystem", "subsystem"), l.recorded("output", "")); got !=
+		if got := readAll(user) + fmt.Sprint(l.recorded("subsystem", "subsystem"), l.recorded("output", "")); got !=
 			"a file[sftp] []" {
 			t.Errorf("output read by the user, recorded subsystems and recorded output = %s, want a file[sftp] []", got)
 		}
@@ -360,30 +360,30 @@ func TestOtherRequestsAreRefused(t *testing.T) {
 			}
 			_ = r.Reply(true, []byte{0, 0, 0, 80})
 		}()
-		if ok, _, err := l.user.SendRequest("unknown@example.com", true, str("text")); ok || err != nil {
+		if ok, _, err := l.user.SendRequest("unknown@example.com", true, sshString("text")); ok || err != nil {
 			t.Errorf("unknown global request: granted = %t, error = %v; want it refused without an error", ok, err)
 		}
 	})
 }
 
-func (l *link) refusesChannel(kind string, data []byte, why string) {
+func (l *proxiedConn) refusesChannel(kind string, data []byte, why string) {
 	l.t.Helper()
 	if _, _, err := l.user.OpenChannel(kind, data); err == nil || !strings.Contains(err.Error(), why) {
 		l.t.Errorf("opening a %s channel: got error %v, want one that contains %q", kind, err, why)
 	}
 }
 
-func TestForwarding(t *testing.T) {
+func TestLocalPortForwarding(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := newLink(t)
+		l := newProxiedConn(t)
 		must.Do(t, l.connect("deploy"))
 		l.refusesChannel("direct-tcpip", target("db", 5432), "does not allow forwarding")
 	})
 
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		l.refusesChannel("direct-streamlocal@openssh.com", str("/run/docker.sock"), "Only sessions")
+		l.refusesChannel("direct-streamlocal@openssh.com", sshString("/run/docker.sock"), "Only sessions")
 		l.refusesChannel("direct-tcpip", target(strings.Repeat("x", 256), 1), "no host and port")
 		l.refusesChannel("direct-tcpip", target("db", 1<<16+22), "no host and port")
 		go func() { _ = (<-l.channels).Reject(ssh.ConnectionFailed, "nobody listens") }()
@@ -393,11 +393,11 @@ func TestForwarding(t *testing.T) {
 		user, server := l.open("direct-tcpip", target("::1", 5432))
 		_, _ = io.WriteString(server, "hello")
 		must.Do(t, server.CloseWrite())
-		greeting, input := all(user), strings.Repeat("i", 3<<20)
+		greeting, input := readAll(user), strings.Repeat("i", 3<<20)
 		_, _ = io.WriteString(user, input)
 		must.Do(t, user.Close())
 		synctest.Wait()
-		if got := all(server); greeting != "hello" || got != input {
+		if got := readAll(server); greeting != "hello" || got != input {
 			t.Errorf("the user read %q and the server read %d bytes, want \"hello\" and 3 MiB", greeting, len(got))
 		}
 		if got := l.recorded("forward", "target"); !slices.Equal(got, []string{"db:1", "[::1]:5432"}) ||
@@ -412,8 +412,8 @@ func TestChannelsAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
 		// Neither end reads, so both directions are stuck when the user closes the channel.
-		user, server := l.runs(false)
-		for _, e := range []end{user, server} {
+		user, server := l.startCommand(false)
+		for _, e := range []channelEnd{user, server} {
 			go func() { _, _ = e.Write(make([]byte, 5<<20)) }()
 		}
 
@@ -425,16 +425,16 @@ func TestChannelsAreLimited(t *testing.T) {
 		time.Sleep(time.Second)
 		must.Do(t, user.Close())
 		synctest.Wait()
-		l.runs(false)
+		l.startCommand(false)
 	})
 }
 
-func TestEndOfAccess(t *testing.T) {
+func TestRevocationClosesBothConnectionsPromptly(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		idle, _ := l.runs(true)
-		stuck, server := l.runs(false)
+		idle, _ := l.startCommand(true)
+		stuck, server := l.startCommand(false)
 		_, _ = server.Write(make([]byte, 3<<20))
 		time.Sleep(time.Second)
 
@@ -444,13 +444,13 @@ func TestEndOfAccess(t *testing.T) {
 		if time.Since(began) > 0 {
 			t.Errorf("the server's connection ended after %s, want immediately", time.Since(began))
 		}
-		if got := all(idle.Stderr()); got != "\r\nrefusal: revoked\r\n" {
+		if got := readAll(idle.Stderr()); got != "\r\nrefusal: revoked\r\n" {
 			t.Errorf("the user's stderr = %q, want the reason for the revocation", got)
 		}
 		if <-l.served; !errors.Is(l.err, revoked) || time.Since(began) >= time.Second {
 			t.Errorf("Serve returned %v after %s, want the revocation error within a second", l.err, time.Since(began))
 		}
-		if got := len(all(stuck)); got > 2<<20 {
+		if got := len(readAll(stuck)); got > 2<<20 {
 			t.Errorf("the user received %d bytes, want at most the 2 MiB sent before the revocation", got)
 		}
 	})
@@ -459,8 +459,8 @@ func TestEndOfAccess(t *testing.T) {
 // FuzzRequest checks that every forwarded request that starts a program is recorded exactly as the server
 // receives it.
 func FuzzRequest(f *testing.F) {
-	f.Add("exec", str("id"))
-	f.Add("subsystem", str("\xff"))
+	f.Add("exec", sshString("id"))
+	f.Add("subsystem", sshString("\xff"))
 	f.Add("pty-req", pty(1<<32-1, 0))
 	f.Fuzz(func(t *testing.T, name string, payload []byte) {
 		synctest.Test(t, func(t *testing.T) {
@@ -478,7 +478,7 @@ func FuzzRequest(f *testing.F) {
 			if slices.Contains(l.recorded(event, "quoted"), "true") {
 				got, _ = strconv.Unquote(got)
 			}
-			if r := <-server.requests; string(r.Payload) != string(str(got)) {
+			if r := <-server.requests; string(r.Payload) != string(sshString(got)) {
 				t.Errorf("the server received %q but the audit log has %q, want the same text", r.Payload, got)
 			}
 		})

@@ -83,7 +83,7 @@ func (p *permit) recorded(event, key string) (values []string) {
 
 // proxiedConn is a connection from a user through the gateway to a server. The test plays both ends, inside
 // a synctest bubble.
-type link struct {
+type proxiedConn struct {
 	*permit
 	t          *testing.T
 	stream     gateway.Stream
@@ -129,13 +129,13 @@ func pipe() (net.Conn, net.Conn) {
 	return a, b
 }
 
-func newLink(t *testing.T) *link {
-	l := &link{t: t, permit: &permit{}, serverKeys: []ssh.Signer{newKey(t)}, served: make(chan struct{}),
+func newProxiedConn(t *testing.T) *proxiedConn {
+	l := &proxiedConn{t: t, permit: &permit{}, serverKeys: []ssh.Signer{newKey(t)}, served: make(chan struct{}),
 		keys: sshgateway.Keys{Host: always(newKey(t)), CA: always(newKey(t))}}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
 	l.stream = gateway.Stream{
 		Permit: l.permit, Route: &resource.Route{SSH: &resource.SSH{}},
-		Upstream: resource.Upstream{URL: "ssh://build.internal:22", HostKey: text(l.serverKeys[0])},
+		Upstream: resource.Upstream{URL: "ssh://build.internal:22", HostKey: authorizedKey(l.serverKeys[0])},
 		User:     "ana@example.com", Subject: "okta/00u1", RequestID: "4f1c",
 		Refusal: func(err error) string { return "refusal: " + err.Error() },
 	}
@@ -146,10 +146,10 @@ func newLink(t *testing.T) *link {
 	return l
 }
 
-func text(key ssh.Signer) string { return string(ssh.MarshalAuthorizedKey(key.PublicKey())) }
+func authorizedKey(key ssh.Signer) string { return string(ssh.MarshalAuthorizedKey(key.PublicKey())) }
 
 // serve starts the gateway. At the end of the test the user disconnects, and all goroutines must then exit.
-func (l *link) serve() {
+func (l *proxiedConn) serve() {
 	go func() {
 		defer close(l.served)
 		l.err = sshgateway.Serve(&l.stream, l.keys)
@@ -162,14 +162,14 @@ func (l *link) serve() {
 }
 
 // connect logs the user in to a server that trusts the gateway's current CA.
-func (l *link) connect(account string) error {
+func (l *proxiedConn) connect(account string) error {
 	ca, _ := l.keys.CA()
 	return l.connectTrusting(account, ca)
 }
 
-func (l *link) connectTrusting(account string, ca ssh.Signer) error {
+func (l *proxiedConn) connectTrusting(account string, ca ssh.Signer) error {
 	checker := &ssh.CertChecker{IsUserAuthority: func(key ssh.PublicKey) bool {
-		return string(ssh.MarshalAuthorizedKey(key)) == text(ca)
+		return string(ssh.MarshalAuthorizedKey(key)) == authorizedKey(ca)
 	}}
 	cfg := &ssh.ServerConfig{PublicKeyCallback: func(c ssh.ConnMetadata, key ssh.PublicKey) (*ssh.Permissions, error) {
 		l.cert, _ = key.(*ssh.Certificate)
@@ -186,12 +186,12 @@ func (l *link) connectTrusting(account string, ca ssh.Signer) error {
 }
 
 // dial runs the user's side of connect.
-func (l *link) dial(account string) error {
+func (l *proxiedConn) dial(account string) error {
 	l.serve()
 	c, channels, requests, err := ssh.NewClientConn(l.userEnd, "build:22", &ssh.ClientConfig{
 		User: account, Config: l.client.Config, ClientVersion: l.client.ClientVersion,
 		HostKeyCallback: func(_ string, _ net.Addr, key ssh.PublicKey) error {
-			if host, _ := l.keys.Host(); string(ssh.MarshalAuthorizedKey(key)) != text(host) {
+			if host, _ := l.keys.Host(); string(ssh.MarshalAuthorizedKey(key)) != authorizedKey(host) {
 				return errors.New("another host key")
 			}
 			return nil
@@ -208,13 +208,13 @@ func (l *link) dial(account string) error {
 }
 
 // channelEnd is one end of an SSH channel.
-type end struct {
+type channelEnd struct {
 	ssh.Channel
 	requests <-chan *ssh.Request
 }
 
 // open opens a channel, which the server accepts.
-func (l *link) open(kind string, data []byte) (user, server end) {
+func (l *proxiedConn) open(kind string, data []byte) (user, server channelEnd) {
 	l.t.Helper()
 	var accepting sync.WaitGroup
 	accepting.Go(func() { server.Channel, server.requests, _ = (<-l.channels).Accept() })
@@ -226,7 +226,7 @@ func (l *link) open(kind string, data []byte) (user, server end) {
 }
 
 // wantForwarded sends a channel request, and checks that it reaches the server unchanged.
-func (l *link) passes(user, server end, name string, payload []byte) {
+func (l *proxiedConn) wantForwarded(user, server channelEnd, name string, payload []byte) {
 	l.t.Helper()
 	go func() {
 		if r := <-server.requests; r != nil {
@@ -239,24 +239,24 @@ func (l *link) passes(user, server end, name string, payload []byte) {
 }
 
 // startCommand opens a session and starts a command, with or without a terminal.
-func (l *link) runs(terminal bool) (user, server end) {
+func (l *proxiedConn) startCommand(terminal bool) (user, server channelEnd) {
 	l.t.Helper()
 	user, server = l.open("session", nil)
 	if terminal {
-		l.passes(user, server, "pty-req", pty(132, 43))
+		l.wantForwarded(user, server, "pty-req", pty(132, 43))
 	}
-	l.passes(user, server, "exec", str("make"))
+	l.wantForwarded(user, server, "exec", sshString("make"))
 	return user, server
 }
 
-func str(s string) []byte { return ssh.Marshal(struct{ S string }{s}) }
+func sshString(s string) []byte { return ssh.Marshal(struct{ S string }{s}) }
 
 func size(columns, rows uint32) []byte {
 	return ssh.Marshal(struct{ Columns, Rows, Width, Height uint32 }{Columns: columns, Rows: rows})
 }
 
 func pty(columns, rows uint32) []byte {
-	return slices.Concat(str("xterm"), size(columns, rows), str(""))
+	return slices.Concat(sshString("xterm"), size(columns, rows), sshString(""))
 }
 
 func target(host string, port uint32) []byte {
@@ -268,7 +268,7 @@ func target(host string, port uint32) []byte {
 	}{host, port, "127.0.0.1", 1})
 }
 
-func all(r io.Reader) string {
+func readAll(r io.Reader) string {
 	data, _ := io.ReadAll(r) // a channel only ever ends with io.EOF
 	return string(data)
 }

@@ -16,12 +16,14 @@ import (
 func TestIdleTimeout(t *testing.T) {
 	t.Parallel()
 	const timeout = 15 * time.Minute
-	for name, activity := range map[string]func(l *link, user, server end){
-		"input":          func(_ *link, user, _ end) { _, _ = io.WriteString(user, "a") },
-		"output":         func(_ *link, _, server end) { _, _ = io.WriteString(server, "a") },
-		"resize":         func(l *link, user, server end) { l.passes(user, server, "window-change", size(80, 24)) },
-		"silent command": func(l *link, _, _ end) { l.runs(false) },
-		"slow download through a forwarded port": func(l *link, _, _ end) {
+	for name, activity := range map[string]func(l *proxiedConn, user, server channelEnd){
+		"input":  func(_ *proxiedConn, user, _ channelEnd) { _, _ = io.WriteString(user, "a") },
+		"output": func(_ *proxiedConn, _, server channelEnd) { _, _ = io.WriteString(server, "a") },
+		"resize": func(l *proxiedConn, user, server channelEnd) {
+			l.wantForwarded(user, server, "window-change", size(80, 24))
+		},
+		"silent command": func(l *proxiedConn, _, _ channelEnd) { l.startCommand(false) },
+		"slow download through a forwarded port": func(l *proxiedConn, _, _ channelEnd) {
 			user, server := l.open("direct-tcpip", target("db", 1))
 			data := make([]byte, 3<<20) // more than the user's window
 			_, _ = server.Write(data)
@@ -33,13 +35,13 @@ func TestIdleTimeout(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				l := newLink(t)
+				l := newProxiedConn(t)
 				l.stream.Route.SSH.Forward = true
 				l.stream.Idle = gate.NewIdleTimer(l.end)
 				l.stream.Idle.SetTimeout(timeout)
 				must.Do(t, l.connect("deploy"))
 				go ssh.DiscardRequests(l.requests)
-				user, server := l.runs(true)
+				user, server := l.startCommand(true)
 
 				time.Sleep(time.Minute)
 				activity(l, user, server)
@@ -51,7 +53,7 @@ func TestIdleTimeout(t *testing.T) {
 				if l.Err() == nil {
 					t.Fatal("the idle connection is still open")
 				}
-				if got := all(user.Stderr()); !strings.Contains(got, "15 minutes of inactivity") {
+				if got := readAll(user.Stderr()); !strings.Contains(got, "15 minutes of inactivity") {
 					t.Errorf("the user's stderr = %q, want \"15 minutes of inactivity\"", got)
 				}
 			})
@@ -60,7 +62,7 @@ func TestIdleTimeout(t *testing.T) {
 }
 
 // sendsKeepAlives sends global and channel keep-alives from both sides. Each must get a reply.
-func (l *link) sendsKeepAlives(user, server end) {
+func (l *proxiedConn) sendsKeepAlives(user, server channelEnd) {
 	l.t.Helper()
 	go ssh.DiscardRequests(server.requests)
 
@@ -69,7 +71,7 @@ func (l *link) sendsKeepAlives(user, server end) {
 			_, _, err := conn.SendRequest(name, true, nil)
 			must.Do(l.t, err)
 		}
-		for _, channel := range []end{user, server} {
+		for _, channel := range []channelEnd{user, server} {
 			_, err := channel.SendRequest(name, true, nil)
 			must.Do(l.t, err)
 		}

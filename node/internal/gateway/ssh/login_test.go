@@ -20,13 +20,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
-func TestCertificate(t *testing.T) {
+func TestUserCertificateIsShortLivedAndScoped(t *testing.T) {
 	t.Parallel()
 	for forward, want := range map[bool]string{
 		false: "permit-pty permit-user-rc", true: "permit-port-forwarding permit-pty permit-user-rc",
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newLink(t)
+			l := newProxiedConn(t)
 			l.stream.Route.SSH.Forward = forward
 			must.Do(t, l.connect("deploy"))
 
@@ -45,32 +45,32 @@ func TestCertificate(t *testing.T) {
 			}
 
 			time.Sleep(time.Hour) // neither the certificate's expiry nor a handshake deadline ends the connection
-			l.runs(false)
+			l.startCommand(false)
 		})
 	}
 }
 
-func TestRefusedUserReadsWhy(t *testing.T) {
+func TestRefusedLoginShowsReasonToUser(t *testing.T) {
 	t.Parallel()
 	noKey := func() (ssh.Signer, error) { return nil, errors.New("no key yet") }
 	for name, c := range map[string]struct {
-		connect      func(*link) error
+		connect      func(*proxiedConn) error
 		user, record string
 	}{
-		"another account": {func(l *link) error { return l.connect("root") },
+		"another account": {func(l *proxiedConn) error { return l.connect("root") },
 			"refusal: " + gate.ErrDenied.Error(), gate.ErrDenied.Error()},
-		"another CA": {func(l *link) error { return l.connectTrusting("deploy", newKey(l.t)) },
+		"another CA": {func(l *proxiedConn) error { return l.connectTrusting("deploy", newKey(l.t)) },
 			`TrustedUserCAKeys must contain the output of "iapmesh ssh-ca build". (request 4f1c)`, "unable to authenticate"},
-		"no CA": {func(l *link) error { l.keys.CA = noKey; return l.connect("deploy") },
+		"no CA": {func(l *proxiedConn) error { l.keys.CA = noKey; return l.connect("deploy") },
 			"iapmesh: no key yet (request 4f1c)", "no key yet"},
-		"no host key": {func(l *link) error { l.keys.Host = noKey; return l.connect("deploy") },
+		"no host key": {func(l *proxiedConn) error { l.keys.Host = noKey; return l.connect("deploy") },
 			"iapmesh: no key yet (request 4f1c)", "no key yet"},
-		"a silent server": {func(l *link) error { return l.dial("deploy") }, "refusal: ", "timeout"},
+		"a silent server": {func(l *proxiedConn) error { return l.dial("deploy") }, "refusal: ", "timeout"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				l := newLink(t)
+				l := newProxiedConn(t)
 				err := c.connect(l)
 				if err == nil || !strings.Contains(l.banner+err.Error(), c.user) {
 					t.Fatalf("the user got the banner %q and error %v, want %q", l.banner, err, c.user)
@@ -86,16 +86,16 @@ func TestRefusedUserReadsWhy(t *testing.T) {
 	}
 }
 
-func TestHandshakeIsLimited(t *testing.T) {
+func TestStalledOrInvalidHandshakeEndsConnection(t *testing.T) {
 	t.Parallel()
 	for sent, want := range map[string]string{
 		"": os.ErrDeadlineExceeded.Error(), "SSH-2.0-x\r\n\x7f\x00\x00\x00\x00": "packet too large",
 		strings.Repeat("x", 300): "version",
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			l, began := newLink(t), time.Now()
+			l, began := newProxiedConn(t), time.Now()
 			l.serve()
-			go all(l.userEnd)
+			go readAll(l.userEnd)
 			_, _ = io.WriteString(l.userEnd, sent)
 			if <-l.served; l.err == nil || !strings.Contains(l.err.Error(), want) || time.Since(began) > 30*time.Second {
 				t.Errorf("handshake %.20q ended after %s with error %v, want %q within 30s", sent, time.Since(began), l.err, want)
@@ -104,7 +104,7 @@ func TestHandshakeIsLimited(t *testing.T) {
 	}
 }
 
-func TestHostKeyOfTheServer(t *testing.T) {
+func TestServerHostKeyVerification(t *testing.T) {
 	t.Parallel()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	must.Do(t, err)
@@ -131,24 +131,24 @@ func TestHostKeyOfTheServer(t *testing.T) {
 		server []ssh.Signer
 		ok     bool
 	}{
-		"one of its keys":        {text(key), []ssh.Signer{otherType, key}, true},
-		"the second line":        {text(other) + text(key), []ssh.Signer{key}, true},
-		"a key with certificate": {text(key), certified(key, other, nil), true},
-		"its CA":                 {text(ca), certified(key, ca, nil), true},
-		"a CA of another type":   {text(ca), append(certified(otherType, ca, nil), key), true},
-		"another key":            {text(other), []ssh.Signer{key}, false},
-		"another type":           {text(key), []ssh.Signer{otherType}, false},
-		"another CA":             {text(ca), certified(key, other, nil), false},
-		"a forged certificate":   {text(ca), forged, false},
-		"another host": {text(ca),
+		"one of its keys":        {authorizedKey(key), []ssh.Signer{otherType, key}, true},
+		"the second line":        {authorizedKey(other) + authorizedKey(key), []ssh.Signer{key}, true},
+		"a key with certificate": {authorizedKey(key), certified(key, other, nil), true},
+		"its CA":                 {authorizedKey(ca), certified(key, ca, nil), true},
+		"a CA of another type":   {authorizedKey(ca), append(certified(otherType, ca, nil), key), true},
+		"another key":            {authorizedKey(other), []ssh.Signer{key}, false},
+		"another type":           {authorizedKey(key), []ssh.Signer{otherType}, false},
+		"another CA":             {authorizedKey(ca), certified(key, other, nil), false},
+		"a forged certificate":   {authorizedKey(ca), forged, false},
+		"another host": {authorizedKey(ca),
 			certified(key, ca, func(c *ssh.Certificate) { c.ValidPrincipals = []string{"other"} }), false},
-		"no host": {text(ca), certified(key, ca, func(c *ssh.Certificate) { c.ValidPrincipals = nil }), false},
-		"expired": {text(ca), certified(key, ca, func(c *ssh.Certificate) { c.ValidBefore = 1 }), false},
-		"a user":  {text(ca), certified(key, ca, func(c *ssh.Certificate) { c.CertType = ssh.UserCert }), false},
+		"no host": {authorizedKey(ca), certified(key, ca, func(c *ssh.Certificate) { c.ValidPrincipals = nil }), false},
+		"expired": {authorizedKey(ca), certified(key, ca, func(c *ssh.Certificate) { c.ValidBefore = 1 }), false},
+		"a user":  {authorizedKey(ca), certified(key, ca, func(c *ssh.Certificate) { c.CertType = ssh.UserCert }), false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := newLink(t)
+				l := newProxiedConn(t)
 				l.stream.Upstream.HostKey, l.serverKeys = c.route, c.server
 				err := l.connect("deploy")
 				if (err == nil) != c.ok || !c.ok && (l.cert != nil || !strings.Contains(l.banner, "host key")) {

@@ -18,7 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestProbe(t *testing.T) {
+func TestProbeClassifiesLoginFailures(t *testing.T) {
 	t.Parallel()
 	host, ca, other := newKey(t), newKey(t), newKey(t)
 	for name, c := range map[string]struct {
@@ -49,7 +49,7 @@ func TestProbe(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
 				err := sshgateway.Probe(ctx, &probe.Trial{Route: &resource.Route{Name: "build"}, Account: "deploy",
-					RequestID: "4f1c", Upstream: resource.Upstream{URL: "ssh://build:22", HostKey: text(host)},
+					RequestID: "4f1c", Upstream: resource.Upstream{URL: "ssh://build:22", HostKey: authorizedKey(host)},
 					Dial: func(context.Context) (net.Conn, error) { return near, nil }}, always(ca))
 				server.Wait()
 
@@ -75,7 +75,7 @@ func TestProbe(t *testing.T) {
 // the client presented.
 func serveProbe(t *testing.T, conn net.Conn, hostKey, ca ssh.Signer) (cert *ssh.Certificate) {
 	checker := &ssh.CertChecker{SupportedCriticalOptions: []string{"force-command"},
-		IsUserAuthority: func(key ssh.PublicKey) bool { return string(ssh.MarshalAuthorizedKey(key)) == text(ca) }}
+		IsUserAuthority: func(key ssh.PublicKey) bool { return string(ssh.MarshalAuthorizedKey(key)) == authorizedKey(ca) }}
 	cfg := &ssh.ServerConfig{PublicKeyCallback: func(c ssh.ConnMetadata, key ssh.PublicKey) (*ssh.Permissions, error) {
 		cert, _ = key.(*ssh.Certificate)
 		return checker.Authenticate(c, key)

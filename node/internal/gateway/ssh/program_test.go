@@ -15,13 +15,13 @@ import (
 
 // startProgram opens a session and sends the given request, with text as its payload. A shell request has
 // no text.
-func (l *link) starts(terminal bool, request, text string) (user, server end) {
+func (l *proxiedConn) startProgram(terminal bool, request, text string) (user, server channelEnd) {
 	l.t.Helper()
 	user, server = l.open("session", nil)
 	if terminal {
-		l.passes(user, server, "pty-req", pty(80, 24))
+		l.wantForwarded(user, server, "pty-req", pty(80, 24))
 	}
-	l.passes(user, server, request, payloadOf(text))
+	l.wantForwarded(user, server, request, payloadOf(text))
 	return user, server
 }
 
@@ -29,10 +29,10 @@ func payloadOf(text string) []byte {
 	if text == "" {
 		return nil
 	}
-	return str(text)
+	return sshString(text)
 }
 
-func TestInputIsRecordedOnRequestAndWithoutATerminal(t *testing.T) {
+func TestInputIsRecordedOnlyIfEnabledAndWithoutTerminal(t *testing.T) {
 	t.Parallel()
 	input := "rm file\n" + strings.Repeat("#", 100<<10)
 	for name, c := range map[string]struct {
@@ -50,11 +50,11 @@ func TestInputIsRecordedOnRequestAndWithoutATerminal(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			l := connected(t)
 			l.stream.Route.Audit.Input = c.on
-			user, server := l.starts(c.terminal, c.request, c.text)
+			user, server := l.startProgram(c.terminal, c.request, c.text)
 
 			_, _ = io.WriteString(user, input)
 			must.Do(t, user.CloseWrite())
-			if got := all(server); got != input {
+			if got := readAll(server); got != input {
 				t.Errorf("%s: the server read %d bytes, want the whole input", name, len(got))
 			}
 
@@ -78,8 +78,8 @@ func TestKeystrokesAreNotRecordedIfTheServerGivesNoTerminal(t *testing.T) {
 		user, server := l.open("session", nil)
 		_, _ = user.SendRequest("pty-req", false, pty(80, 24))
 		must.Do(t, (<-server.requests).Reply(false, nil))
-		l.passes(user, server, "shell", nil)
-		if got := sends(user, server, []byte("password"), 1); got != "password" || l.recorded("input", "") != nil {
+		l.wantForwarded(user, server, "shell", nil)
+		if got := sendInPieces(user, server, []byte("password"), 1); got != "password" || l.recorded("input", "") != nil {
 			t.Errorf("the server read %q and the recorded input is %q, want \"password\" and nothing recorded",
 				got, l.recorded("input", ""))
 		}
@@ -89,20 +89,20 @@ func TestKeystrokesAreNotRecordedIfTheServerGivesNoTerminal(t *testing.T) {
 func TestExitIsRecorded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := newLink(t) // this route records no content
+		l := newProxiedConn(t) // this route records no content
 		must.Do(t, l.connect("deploy"))
 
 		for _, exit := range []ssh.Request{
 			{Type: "exit-status", Payload: []byte{0, 0, 0, 3}},
-			{Type: "exit-signal", Payload: slices.Concat(str("KILL"), []byte{0}, str(""), str(""))},
+			{Type: "exit-signal", Payload: slices.Concat(sshString("KILL"), []byte{0}, sshString(""), sshString(""))},
 			{Type: "xon-xoff"},
 		} {
-			user, server := l.runs(false)
+			user, server := l.startCommand(false)
 			for range 2 {
 				_, _ = server.SendRequest(exit.Type, false, exit.Payload)
 			}
 			must.Do(t, server.Close())
-			all(user)
+			readAll(user)
 		}
 
 		must.Do(t, l.user.Close())
@@ -118,9 +118,9 @@ func TestExitIsRecorded(t *testing.T) {
 
 // wantRefused checks that the channel is closed with a message that gives the reason, and that the refusal
 // is recorded.
-func (l *link) wasRefused(user end, why string) {
+func (l *proxiedConn) wantRefused(user channelEnd, why string) {
 	l.t.Helper()
-	if got := all(user.Stderr()); !strings.Contains(got, why) || !strings.HasPrefix(got, "iapmesh: ") {
+	if got := readAll(user.Stderr()); !strings.Contains(got, why) || !strings.HasPrefix(got, "iapmesh: ") {
 		l.t.Errorf("the user's stderr = %q, want %q", got, why)
 	}
 	if got := l.recorded("refused", "reason"); len(got) == 0 || !strings.Contains(got[len(got)-1], why) {
@@ -141,15 +141,15 @@ func TestRouteRefusesShellsWithoutATerminal(t *testing.T) {
 				must.Do(t, (<-server.requests).Reply(false, nil))
 			}
 			_, _ = user.SendRequest("shell", true, nil)
-			l.wasRefused(user, "a shell without a terminal")
+			l.wantRefused(user, "a shell without a terminal")
 			if r := <-server.requests; r != nil {
 				t.Errorf("the server received a %s request, want the shell not forwarded", r.Type)
 			}
 		}
 
-		l.starts(true, "shell", "")
-		l.starts(false, "exec", "id")
-		l.starts(false, "subsystem", "sftp")
+		l.startProgram(true, "shell", "")
+		l.startProgram(false, "exec", "id")
+		l.startProgram(false, "subsystem", "sftp")
 	})
 }
 
@@ -159,26 +159,26 @@ func TestRouteRefusesSFTP(t *testing.T) {
 		l := connected(t)
 		l.stream.Route.SSH.RefuseSFTP = true
 		user, server := l.open("session", nil)
-		_, _ = user.SendRequest("subsystem", true, str("sftp"))
-		l.wasRefused(user, "does not allow SFTP")
+		_, _ = user.SendRequest("subsystem", true, sshString("sftp"))
+		l.wantRefused(user, "does not allow SFTP")
 		if r := <-server.requests; r != nil {
 			t.Errorf("the server received a %s request, want the subsystem not forwarded", r.Type)
 		}
 
 		for _, request := range []string{"exec", "subsystem"} {
-			user, server = l.starts(false, request, "/usr/lib/sftp-server")
+			user, server = l.startProgram(false, request, "/usr/lib/sftp-server")
 			_, _ = user.Write(hello())
-			l.wasRefused(user, "does not allow SFTP")
-			if got := all(server); got != "" {
+			l.wantRefused(user, "does not allow SFTP")
+			if got := readAll(server); got != "" {
 				t.Errorf("the server read %q, want no SFTP data", got)
 			}
 		}
 
-		user, server = l.starts(false, "exec", "cat >file")
+		user, server = l.startProgram(false, "exec", "cat >file")
 		const almost = "\x00\x00\x00\x05\x01\x00\x00\x01 and more"
 		_, _ = io.WriteString(user, almost)
 		must.Do(t, user.CloseWrite())
-		if got := all(server); got != almost {
+		if got := readAll(server); got != almost {
 			t.Errorf("the server read %q, want input that only resembles SFTP to pass unchanged", got)
 		}
 	})

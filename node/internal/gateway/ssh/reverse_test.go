@@ -22,14 +22,14 @@ const (
 )
 
 // reverseConn is a proxiedConn whose user accepts every channel that the server opens, and echoes its data.
-type reverseLink struct {
-	*link
-	told chan string
+type reverseConn struct {
+	*proxiedConn
+	notices chan string
 }
 
-func connectedWith(t *testing.T, allowed resource.SSH) reverseLink {
-	l := reverseLink{newLink(t), make(chan string, 10)}
-	l.stream.Route.SSH, l.stream.Tell = &allowed, func(line string) { l.told <- line }
+func connectedWith(t *testing.T, allowed resource.SSH) reverseConn {
+	l := reverseConn{newProxiedConn(t), make(chan string, 10)}
+	l.stream.Route.SSH, l.stream.Tell = &allowed, func(line string) { l.notices <- line }
 	must.Do(t, l.connect("deploy"))
 	for _, kind := range []string{agentChannel, portChannel, "x11", "session"} {
 		offered := l.user.HandleChannelOpen(kind)
@@ -46,7 +46,7 @@ func connectedWith(t *testing.T, allowed resource.SSH) reverseLink {
 }
 
 // reachesUser reports whether the server can open a channel, and data passes both ways.
-func (l reverseLink) reachesUser(kind string, data []byte) bool {
+func (l reverseConn) reachesUser(kind string, data []byte) bool {
 	ch, _, err := l.server.OpenChannel(kind, data)
 	if err != nil {
 		return false
@@ -54,7 +54,7 @@ func (l reverseLink) reachesUser(kind string, data []byte) bool {
 	defer ch.Close()
 	_, _ = io.WriteString(ch, "hello")
 	must.Do(l.t, ch.CloseWrite())
-	if got := all(ch); got != "hello" {
+	if got := readAll(ch); got != "hello" {
 		l.t.Errorf("%s channel: the server read %q, want \"hello\" echoed", kind, got)
 	}
 	return true
@@ -62,7 +62,7 @@ func (l reverseLink) reachesUser(kind string, data []byte) bool {
 
 // globalRequest sends a global request from the user. If the request reaches the server, the server answers
 // with reply.
-func (l reverseLink) asks(name string, payload []byte, reply bool) (ok, reached bool) {
+func (l reverseConn) globalRequest(name string, payload []byte, reply bool) (ok, reached bool) {
 	var asking sync.WaitGroup
 	asking.Go(func() { ok, _, _ = l.user.SendRequest(name, true, payload) })
 	if synctest.Wait(); len(l.requests) > 0 {
@@ -76,12 +76,12 @@ func (l reverseLink) asks(name string, payload []byte, reply bool) (ok, reached 
 
 // wantNotice checks the notice that the user has received since the last call, and that it is recorded. An
 // empty want means no notice.
-func (l reverseLink) hasSaid(want string) {
+func (l reverseConn) wantNotice(want string) {
 	l.t.Helper()
 	synctest.Wait()
 	var lines []string
-	for len(l.told) > 0 {
-		lines = append(lines, <-l.told)
+	for len(l.notices) > 0 {
+		lines = append(lines, <-l.notices)
 	}
 	recorded := strings.Join(l.recorded("refused", "reason"), "\n")
 	if want == "" && len(lines) > 0 ||
@@ -99,7 +99,7 @@ func address(host string, port uint32) []byte {
 
 func from(origin string) []byte { return slices.Concat(address("localhost", 8080), address(origin, 1)) }
 
-func TestTheServerReachesTheUserOnlyIfRouteAndUserWantIt(t *testing.T) {
+func TestReverseForwardingNeedsRouteSettingAndUserRequest(t *testing.T) {
 	t.Parallel()
 	for bits := range 1 << 5 {
 		allowed := resource.SSH{Forward: bits&1 != 0, ForwardAgent: bits&2 != 0, ForwardRemote: bits&4 != 0}
@@ -111,19 +111,19 @@ func TestTheServerReachesTheUserOnlyIfRouteAndUserWantIt(t *testing.T) {
 				_, _ = user.SendRequest(agentRequest, false, nil)
 			}
 			if asksAgent && !allowed.ForwardAgent {
-				l.hasSaid("does not allow agent forwarding")
+				l.wantNotice("does not allow agent forwarding")
 			}
 
 			agent, port := asksAgent && allowed.ForwardAgent, asksPort && allowed.ForwardRemote
 			if asksPort {
-				if ok, reached := l.asks("tcpip-forward", address("localhost", 8080), true); ok != port || reached != port {
+				if ok, reached := l.globalRequest("tcpip-forward", address("localhost", 8080), true); ok != port || reached != port {
 					t.Errorf("route %+v: -R granted = %t, reached the server = %t; want %v for both", allowed, ok, reached, port)
 				}
 			}
 			if asksPort && !port {
-				l.hasSaid("does not allow remote forwarding")
+				l.wantNotice("does not allow remote forwarding")
 			}
-			l.hasSaid("")
+			l.wantNotice("")
 
 			got := [...]bool{len(server.requests) > 0, l.reachesUser(agentChannel, nil),
 				l.reachesUser(portChannel, from("127.0.0.1")), l.reachesUser("x11", nil), l.reachesUser("session", nil)}
@@ -160,50 +160,50 @@ func TestRemoteForwardingStaysOnLoopback(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			l := connectedWith(t, resource.SSH{ForwardRemote: true})
 			for _, name := range []string{"tcpip-forward", "cancel-tcpip-forward"} {
-				if ok, reached := l.asks(name, address(host, 8080), true); ok != want || reached != want {
+				if ok, reached := l.globalRequest(name, address(host, 8080), true); ok != want || reached != want {
 					t.Errorf("%s on %q: granted = %t, reached the server = %t; want %v for both", name, host, ok, reached, want)
 				}
 			}
 			if !want {
-				l.hasSaid("only on the server's loopback address")
+				l.wantNotice("only on the server's loopback address")
 			}
 		})
 	}
 
 	synctest.Test(t, func(t *testing.T) {
 		l := connectedWith(t, resource.SSH{ForwardRemote: true})
-		if _, reached := l.asks("streamlocal-forward@openssh.com", str("/run/a.sock"), true); reached {
+		if _, reached := l.globalRequest("streamlocal-forward@openssh.com", sshString("/run/a.sock"), true); reached {
 			t.Error("the request to forward a Unix socket reached the server, want it refused")
 		}
-		l.hasSaid("not for Unix sockets")
+		l.wantNotice("not for Unix sockets")
 
-		l.asks("tcpip-forward", address("localhost", 22), false)
-		l.hasSaid("may be in use")
+		l.globalRequest("tcpip-forward", address("localhost", 22), false)
+		l.wantNotice("may be in use")
 
-		if l.reachesUser(portChannel, from("10.0.0.9")) || l.reachesUser(portChannel, str("short")) {
+		if l.reachesUser(portChannel, from("10.0.0.9")) || l.reachesUser(portChannel, sshString("short")) {
 			t.Error("a forwarded connection from a remote or malformed origin reached the user, want it refused")
 		}
-		l.hasSaid("came from another computer")
+		l.wantNotice("came from another computer")
 	})
 }
 
-func TestNothingIsForwardedToTheUserWithoutARecord(t *testing.T) {
+func TestReverseForwardingIsBlockedIfRecordingFails(t *testing.T) {
 	t.Parallel()
 	allowed := resource.SSH{ForwardAgent: true, ForwardRemote: true}
-	for name, passes := range map[string]func(l reverseLink, breakDisk func()) bool{
-		"-A": func(l reverseLink, breakDisk func()) bool {
+	for name, passes := range map[string]func(l reverseConn, breakDisk func()) bool{
+		"-A": func(l reverseConn, breakDisk func()) bool {
 			user, server := l.open("session", nil)
 			breakDisk()
 			_, _ = user.SendRequest(agentRequest, false, nil)
 			return <-server.requests != nil
 		},
-		"-R": func(l reverseLink, breakDisk func()) bool {
+		"-R": func(l reverseConn, breakDisk func()) bool {
 			breakDisk()
-			_, reached := l.asks("tcpip-forward", address("localhost", 8080), true)
+			_, reached := l.globalRequest("tcpip-forward", address("localhost", 8080), true)
 			return reached
 		},
-		"a connection": func(l reverseLink, breakDisk func()) bool {
-			l.asks("tcpip-forward", address("localhost", 8080), true)
+		"a connection": func(l reverseConn, breakDisk func()) bool {
+			l.globalRequest("tcpip-forward", address("localhost", 8080), true)
 			breakDisk()
 			return l.reachesUser(portChannel, from("::1"))
 		},

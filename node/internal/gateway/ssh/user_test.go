@@ -19,7 +19,7 @@ func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
 				t.Parallel()
 				synctest.Test(t, func(t *testing.T) {
 					l := connected(t)
-					user, server := l.runs(false)
+					user, server := l.startCommand(false)
 					atServer, answered := l.requests, make(chan error, 1)
 					if onChannel {
 						atServer = server.requests
@@ -28,9 +28,9 @@ func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
 					go func() {
 						var err error
 						if onChannel {
-							_, err = user.SendRequest(name, true, str("payload"))
+							_, err = user.SendRequest(name, true, sshString("payload"))
 						} else {
-							_, _, err = l.user.SendRequest(name, true, str("payload"))
+							_, _, err = l.user.SendRequest(name, true, sshString("payload"))
 						}
 						answered <- err
 					}()
@@ -54,7 +54,7 @@ func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
 }
 
 // The user disconnects while a keep-alive is unanswered, as ssh does after ServerAliveCountMax.
-func TestUserLeavesASilentServer(t *testing.T) {
+func TestUserCanDisconnectFromUnresponsiveServer(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
@@ -73,7 +73,7 @@ func TestOnlyOpenSSHMustUseGCM(t *testing.T) {
 		"SSH-2.0-Open": ssh.CipherAES128CTR,
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newLink(t)
+			l := newProxiedConn(t)
 			l.client.ClientVersion = version
 			l.client.Ciphers = []string{ssh.CipherChaCha20Poly1305, ssh.CipherAES128CTR, ssh.CipherAES128GCM}
 			must.Do(t, l.connect("deploy"))

@@ -9,11 +9,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-func TestOnlyTheStandardErrorOfATerminalGetsWarnings(t *testing.T) {
+func TestWarningsGoOnlyToStderrOfTerminalSessions(t *testing.T) {
 	t.Parallel()
 	for terminal, want := range map[bool]string{true: "\r\nit ends soon\r\nfault", false: "fault"} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newLink(t)
+			l := newProxiedConn(t)
 			l.content = true
 			l.stream.Warn = func(ctx context.Context, say func(string)) {
 				say("it ends soon")
@@ -21,13 +21,13 @@ func TestOnlyTheStandardErrorOfATerminalGetsWarnings(t *testing.T) {
 			}
 			must.Do(t, l.connect("deploy"))
 
-			user, server := l.runs(terminal)
+			user, server := l.startCommand(terminal)
 			synctest.Wait()
 			_, _ = io.WriteString(server, "data")
 			_, _ = io.WriteString(server.Stderr(), "fault")
 			must.Do(t, server.Close())
 
-			if out, errs := all(user), all(user.Stderr()); out != "data" || errs != want {
+			if out, errs := readAll(user), readAll(user.Stderr()); out != "data" || errs != want {
 				t.Errorf("terminal %t: stdout = %q, stderr = %q; want \"data\" and %q", terminal, out, errs, want)
 			}
 		})

@@ -25,10 +25,10 @@ const (
 client_secret = "the-secret"
 redirect_url = "https://app.example.com/oauth2/callback"
 `
-	root   = "upstreams = [\"http://127.0.0.1:8080/\"]\n"
-	issuer = "oidc_issuer_url = \"https://sso.example.com\"\n"
-	oidc   = "provider = \"oidc\"\n" + issuer
-	anyone = "email_domains = [\"*\"]\n"
+	rootUpstream   = "upstreams = [\"http://127.0.0.1:8080/\"]\n"
+	issuer         = "oidc_issuer_url = \"https://sso.example.com\"\n"
+	oidc           = "provider = \"oidc\"\n" + issuer
+	anyEmailDomain = "email_domains = [\"*\"]\n"
 )
 
 func convert(t *testing.T, text string, environ ...string) (*setup.Plan, []oauth2proxy.Note) {
@@ -60,7 +60,7 @@ func allows(c *resource.Configuration, who identity.Identity, request string) bo
 	return err == nil && prediction.Allow && len(prediction.Route.Upstreams) > 0
 }
 
-func TestTheSameUsersAreAllowed(t *testing.T) {
+func TestConvertedConfigAllowsSameUsersAsOAuth2Proxy(t *testing.T) {
 	t.Parallel()
 	emails := filepath.Join(t.TempDir(), "emails")
 	if err := os.WriteFile(emails, []byte("# guests\r\n Eve@Example.org ,Eve\r\n"), 0o600); err != nil {
@@ -82,26 +82,26 @@ func TestTheSameUsersAreAllowed(t *testing.T) {
 	}
 
 	for text, want := range map[string]string{
-		oidc + anyone:                                       "ana bob sub eve mal",
+		oidc + anyEmailDomain:                               "ana bob sub eve mal",
 		oidc + `email_domains = ["EXAMPLE.com"]`:            "ana bob",
 		oidc + `EMAIL_DOMAINS = ".example.com"`:             "sub",
 		oidc + `email_domains = ["*.example.com"]`:          "sub",
 		oidc + `email_domains = "example.com,example.org"`:  "ana bob eve",
 		oidc + `email_domains = "example.com, example.org"`: "ana bob",
 		oidc + file: "eve",
-		oidc + file + `email_domains = ["example.com", "@evilexample.com"]`:             "ana bob eve",
-		oidc + anyone + `allowed_groups = ["eng"]`:                                      "ana eve mal",
-		oidc + "email_domains = 'example.com'\nallowed_groups = ['eng', 'x\"y']":        "ana",
-		oidc + file + "email_domains = ['example.com']\nallowed_groups = ['eng']":       "ana eve",
-		`email_domains = ["example.org"]`:                                               "eve",
-		anyone + "provider = 'github'\ngithub_org = 'Acme'":                             "ana bob",
-		anyone + "provider = 'github'\ngithub_org = 'acme'\ngithub_team = 'dev, ops'":   "ana",
-		anyone + "provider = 'github'\ngithub_team = 'acme:ops'":                        "ana",
-		anyone + issuer + "provider = 'gitlab'\ngitlab_groups = ['acme/ops']":           "ana",
-		anyone + issuer + "provider = 'keycloak-oidc'\nallowed_roles = ['acme', 'a:b']": "ana bob",
-		anyone + issuer + "provider = 'entra-id'\nallowed_groups = ['acme']":            "ana bob",
+		oidc + file + `email_domains = ["example.com", "@evilexample.com"]`:                     "ana bob eve",
+		oidc + anyEmailDomain + `allowed_groups = ["eng"]`:                                      "ana eve mal",
+		oidc + "email_domains = 'example.com'\nallowed_groups = ['eng', 'x\"y']":                "ana",
+		oidc + file + "email_domains = ['example.com']\nallowed_groups = ['eng']":               "ana eve",
+		`email_domains = ["example.org"]`:                                                       "eve",
+		anyEmailDomain + "provider = 'github'\ngithub_org = 'Acme'":                             "ana bob",
+		anyEmailDomain + "provider = 'github'\ngithub_org = 'acme'\ngithub_team = 'dev, ops'":   "ana",
+		anyEmailDomain + "provider = 'github'\ngithub_team = 'acme:ops'":                        "ana",
+		anyEmailDomain + issuer + "provider = 'gitlab'\ngitlab_groups = ['acme/ops']":           "ana",
+		anyEmailDomain + issuer + "provider = 'keycloak-oidc'\nallowed_roles = ['acme', 'a:b']": "ana bob",
+		anyEmailDomain + issuer + "provider = 'entra-id'\nallowed_groups = ['acme']":            "ana bob",
 	} {
-		p, _ := convert(t, root+text)
+		p, _ := convert(t, rootUpstream+text)
 		c := compile(t, p)
 
 		var got []string
@@ -124,10 +124,10 @@ func TestTheSameUsersAreAllowed(t *testing.T) {
 	}
 }
 
-func TestGiteaAsGitHubIsNoted(t *testing.T) {
+func TestConvertNotesGiteaConfiguredAsGitHub(t *testing.T) {
 	t.Parallel()
 	for path, want := range map[string]bool{"/api/v1": true, "/api/v1/user/emails": true, "/api/v3": false} {
-		_, notes := convert(t, anyone+"provider = 'github'\ngithub_org = 'acme'\n"+
+		_, notes := convert(t, anyEmailDomain+"provider = 'github'\ngithub_org = 'acme'\n"+
 			"validate_url = 'https://git.example.com"+path+"'")
 
 		got := slices.ContainsFunc(notes, func(n oauth2proxy.Note) bool {
@@ -139,26 +139,26 @@ func TestGiteaAsGitHubIsNoted(t *testing.T) {
 	}
 }
 
-func TestALostRestrictionLeavesNoRule(t *testing.T) {
+func TestUnconvertibleRestrictionYieldsNoAllowRule(t *testing.T) {
 	t.Parallel()
 	for text, option := range map[string]string{
-		anyone + `google_groups = ["eng@example.com"]`:                     "google_groups",
-		anyone + `allowed_groups = ["eng"]`:                                "allowed_groups",
-		anyone + "provider = 'github'\ngithub_repo = 'acme/app'":           "github_repo",
-		anyone + "provider = 'github'\ngithub_users = ['ana']":             "github_users",
-		anyone + "provider = 'github'\ngithub_team = 'ops'":                "github_team",
-		anyone + "provider = 'gitlab'\ngitlab_projects = ['a/b']":          "gitlab_projects",
-		anyone + "provider = 'keycloak-oidc'\nallowed_roles = 'a:b'":       "allowed_roles",
-		anyone + "provider = 'entra-id'\nentra_id_allowed_tenants = ['a']": "entra_id_allowed_tenants",
-		anyone + "provider = 'bitbucket'":                                  "provider",
-		anyone + oidc + `acr_values = "mfa"`:                               "acr_values",
-		anyone + oidc + `skip_oidc_discovery = "true"`:                     "skip_oidc_discovery",
-		anyone + oidc + `allowed_group = ["eng"]`:                          "allowed_group",
-		anyone + oidc + "[config]\nallowed_groups = ['eng']":               "config",
-		oidc + `htpasswd_file = "users"`:                                   "email_domains",
-		anyone + oidc:                                                      "OAUTH2_PROXY_ALLOWED_GROUPS",
+		anyEmailDomain + `google_groups = ["eng@example.com"]`:                     "google_groups",
+		anyEmailDomain + `allowed_groups = ["eng"]`:                                "allowed_groups",
+		anyEmailDomain + "provider = 'github'\ngithub_repo = 'acme/app'":           "github_repo",
+		anyEmailDomain + "provider = 'github'\ngithub_users = ['ana']":             "github_users",
+		anyEmailDomain + "provider = 'github'\ngithub_team = 'ops'":                "github_team",
+		anyEmailDomain + "provider = 'gitlab'\ngitlab_projects = ['a/b']":          "gitlab_projects",
+		anyEmailDomain + "provider = 'keycloak-oidc'\nallowed_roles = 'a:b'":       "allowed_roles",
+		anyEmailDomain + "provider = 'entra-id'\nentra_id_allowed_tenants = ['a']": "entra_id_allowed_tenants",
+		anyEmailDomain + "provider = 'bitbucket'":                                  "provider",
+		anyEmailDomain + oidc + `acr_values = "mfa"`:                               "acr_values",
+		anyEmailDomain + oidc + `skip_oidc_discovery = "true"`:                     "skip_oidc_discovery",
+		anyEmailDomain + oidc + `allowed_group = ["eng"]`:                          "allowed_group",
+		anyEmailDomain + oidc + "[config]\nallowed_groups = ['eng']":               "config",
+		oidc + `htpasswd_file = "users"`:                                           "email_domains",
+		anyEmailDomain + oidc:                                                      "OAUTH2_PROXY_ALLOWED_GROUPS",
 	} {
-		p, notes := convert(t, root+text, option+"=eng")
+		p, notes := convert(t, rootUpstream+text, option+"=eng")
 		if p.Details.Access != nil ||
 			!slices.ContainsFunc(notes, func(n oauth2proxy.Note) bool { return n.Option == option && n.Restricts }) {
 			t.Errorf("config:\n%s\nallow rule = %v, notes = %v; want no rule and a restricting note about %s",
@@ -167,7 +167,7 @@ func TestALostRestrictionLeavesNoRule(t *testing.T) {
 	}
 }
 
-func TestNoRuleIsTakenIfAnIngressMayHoldIt(t *testing.T) {
+func TestNoAllowRuleIsImportedIfIngressMayRestrictAccess(t *testing.T) {
 	t.Parallel()
 	for text, option := range map[string]string{
 		"":                                   "upstreams",
@@ -179,12 +179,12 @@ func TestNoRuleIsTakenIfAnIngressMayHoldIt(t *testing.T) {
 		`upstreams = ["file:///srv/empty/"]`: "upstreams",
 		`upstreams = ["static://202", "http://127.0.0.1:1/app/"]`:     "upstreams",
 		`upstreams = ["file:///dev/null", "http://127.0.0.1:1/app/"]`: "upstreams",
-		root + "set_xauthrequest = true":                              "set_xauthrequest",
-		root + `set_authorization_header = "true"`:                    "set_authorization_header",
-		root + "set_basic_auth = true":                                "set_basic_auth",
-		root + "# by a variable":                                      "OAUTH2_PROXY_SET_XAUTHREQUEST",
+		rootUpstream + "set_xauthrequest = true":                      "set_xauthrequest",
+		rootUpstream + `set_authorization_header = "true"`:            "set_authorization_header",
+		rootUpstream + "set_basic_auth = true":                        "set_basic_auth",
+		rootUpstream + "# by a variable":                              "OAUTH2_PROXY_SET_XAUTHREQUEST",
 	} {
-		for _, rule := range []string{anyone, "email_domains = 'example.com'\n", anyone + "allowed_groups = 'eng'\n"} {
+		for _, rule := range []string{anyEmailDomain, "email_domains = 'example.com'\n", anyEmailDomain + "allowed_groups = 'eng'\n"} {
 			p, notes := convert(t, oidc+rule+text, option+"=true")
 			if p.Details.Access != nil ||
 				!slices.ContainsFunc(notes, func(n oauth2proxy.Note) bool { return n.Option == option && n.Restricts }) {
@@ -194,17 +194,17 @@ func TestNoRuleIsTakenIfAnIngressMayHoldIt(t *testing.T) {
 		}
 	}
 
-	for _, text := range []string{root + "reverse_proxy = true\nset_xauthrequest = false",
+	for _, text := range []string{rootUpstream + "reverse_proxy = true\nset_xauthrequest = false",
 		`upstreams = ["unix:///run/app.sock", "file:///srv#/files/"]`} {
-		if p, notes := convert(t, oidc+anyone+text); p.Details.Access == nil {
+		if p, notes := convert(t, oidc+anyEmailDomain+text); p.Details.Access == nil {
 			t.Errorf("config:\n%s\nyields no allow rule, want one; notes: %v", text, notes)
 		}
 	}
 }
 
-func TestRequestsWithoutSignIn(t *testing.T) {
+func TestSkipAuthOptionsAllowOnlyMatchingAnonymousRequests(t *testing.T) {
 	t.Parallel()
-	p, _ := convert(t, oidc+anyone+`upstreams = ["http://127.0.0.1:1", "file:///srv#/files/", "http://127.0.0.1:2/one"]
+	p, _ := convert(t, oidc+anyEmailDomain+`upstreams = ["http://127.0.0.1:1", "file:///srv#/files/", "http://127.0.0.1:2/one"]
 trusted_ips = ["0.0.0.0/0"]
 skip_auth_preflight = true
 skip_auth_regex = ['^/favicon.ico$', '^/files/', '^/one']
@@ -223,9 +223,9 @@ skip_auth_routes = ['get=^/health$', '^/static/.*', '!=^/admin', 'GET!=^/admin',
 	}
 }
 
-func TestSettingsAreCarriedOverOrNamed(t *testing.T) {
+func TestOptionsAreConvertedOrReportedInNotes(t *testing.T) {
 	t.Parallel()
-	p, notes := convert(t, oidc+anyone+`upstreams = ["unix:///run/app.sock", "https://10.0.0.6/api/"]
+	p, notes := convert(t, oidc+anyEmailDomain+`upstreams = ["unix:///run/app.sock", "https://10.0.0.6/api/"]
 allowed_groups = ["eng"]
 oidc_groups_claim = "roles"
 user_id_claim = "upn"
@@ -265,21 +265,21 @@ https_address = "10.0.0.1:8443"`)
 		t.Errorf("want the client secret and TLS key file in the plan, and no secret in mesh.yaml or the notes:\n%s", mesh)
 	}
 
-	if p, _ := convert(t, anyone+"provider = 'github'\nlogin_url = 'https://git.example.com/login'"); p.Issuer !=
+	if p, _ := convert(t, anyEmailDomain+"provider = 'github'\nlogin_url = 'https://git.example.com/login'"); p.Issuer !=
 		"https://git.example.com" {
 		t.Errorf("issuer for GitHub Enterprise Server = %q, want https://git.example.com", p.Issuer)
 	}
 }
 
-func TestAnAddressThatOnlyUserInfoCallsUnverifiedIsNoticed(t *testing.T) {
+func TestConvertedProviderAlwaysQueriesUserInfo(t *testing.T) {
 	t.Parallel()
-	p, _ := convert(t, anyone+oidc+root)
+	p, _ := convert(t, anyEmailDomain+oidc+rootUpstream)
 	if !compile(t, p).Providers[p.ProviderName()].OIDC.AlwaysAskUserInfo {
 		t.Error("AlwaysAskUserInfo = false, want true so that an email that only the userinfo endpoint marks as unverified is noticed")
 	}
 }
 
-func TestWhatDiffersByDefaultIsNamed(t *testing.T) {
+func TestConvertNotesOptionsWhoseBehaviorDiffers(t *testing.T) {
 	t.Parallel()
 	const unverified = "insecure_oidc_allow_unverified_email"
 	for text, want := range map[string]string{
@@ -289,7 +289,7 @@ func TestWhatDiffersByDefaultIsNamed(t *testing.T) {
 		oidc + "oidc_email_claim = 'sub'":              "http_address oidc_email_claim",
 		"provider = 'github'\ntls_cert_file = 'a.crt'": "",
 	} {
-		_, notes := convert(t, root+anyone+text)
+		_, notes := convert(t, rootUpstream+anyEmailDomain+text)
 		var named []string
 		for _, n := range notes {
 			if !slices.Contains([]string{"email_domains", "pass_user_headers", "redirect_url"}, n.Option) {
@@ -303,17 +303,17 @@ func TestWhatDiffersByDefaultIsNamed(t *testing.T) {
 	}
 }
 
-func TestGitLabHasNoDefaultIssuerAndNoOtherClaims(t *testing.T) {
+func TestGitLabGetsNoDefaultIssuerOrCustomClaims(t *testing.T) {
 	t.Parallel()
-	p, _ := convert(t, anyone+"provider = 'gitlab'\noidc_email_claim = 'name'\noidc_groups_claim = 'nickname'")
+	p, _ := convert(t, anyEmailDomain+"provider = 'gitlab'\noidc_email_claim = 'name'\noidc_groups_claim = 'nickname'")
 	if d := p.Details; p.Issuer+d.EmailClaim+d.GroupsClaim != "" {
 		t.Errorf("issuer %q, claims %q and %q; want none", p.Issuer, d.EmailClaim, d.GroupsClaim)
 	}
 }
 
-func TestPathsThatAVariableOverridesNeedASignIn(t *testing.T) {
+func TestSkipAuthRoutesOverriddenByEnvironmentRequireSignIn(t *testing.T) {
 	t.Parallel()
-	p, _ := convert(t, root+oidc+anyone+"skip_auth_routes = ['^/api/']",
+	p, _ := convert(t, rootUpstream+oidc+anyEmailDomain+"skip_auth_routes = ['^/api/']",
 		"OAUTH2_PROXY_SKIP_AUTH_ROUTES=^/health$")
 	p.Allow = "example.com"
 	if allows(compile(t, p), identity.Identity{}, "GET /api/users") {
@@ -321,7 +321,7 @@ func TestPathsThatAVariableOverridesNeedASignIn(t *testing.T) {
 	}
 }
 
-func TestBadFiles(t *testing.T) {
+func TestConvertRejectsInvalidFilesWithoutLeakingSecrets(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
 		"\nclient_secret = the-secret":             "line 2 is not TOML",
@@ -353,7 +353,7 @@ func FuzzSkipAuth(f *testing.F) {
 		}
 
 		p := &setup.Plan{SignInHost: "auth.example.com"}
-		text := client + root + oidc + anyone + "skip_auth_regex = [" + strconv.Quote(pattern) + "]"
+		text := client + rootUpstream + oidc + anyEmailDomain + "skip_auth_regex = [" + strconv.Quote(pattern) + "]"
 		if _, err := oauth2proxy.Convert([]byte(text), nil, p); err != nil {
 			return
 		}

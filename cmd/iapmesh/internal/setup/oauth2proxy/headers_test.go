@@ -15,7 +15,7 @@ func TestImportedUsernameAndGroups(t *testing.T) {
 		"default headers":  {oidc, ""}, // users without the claim must keep their access
 		"Google":           {explicit, ""},
 	} {
-		plan, _ := convert(t, root+anyone+tc.config)
+		plan, _ := convert(t, rootUpstream+anyEmailDomain+tc.config)
 		c := compile(t, plan)
 		route := c.Route("app")
 
