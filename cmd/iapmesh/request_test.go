@@ -42,5 +42,5 @@ func answerRequest(ts *testscript.TestScript, neg bool, args []string) {
 			}
 		}
 	}
-	ts.Fatal("timed out waiting until bob has answered a request")
+	ts.Fatalf("timed out waiting until bob has answered a request")
 }
